@@ -47,7 +47,7 @@ class WorkloadOutcome:
     seconds: float
     rate: float
     latency: dict[str, Latency]  # "read", "write"
-    without_service: float
+    downtime: float
     killed_node: int
     new_leader: int | None
     led_after: float | None
@@ -123,7 +123,7 @@ def _run_workload(target: GroupUnderTest, workload: Workload, seconds: float, ou
         seconds=result.seconds,
         rate=result.rate,
         latency={name: Latency.of(samples) for name, samples in latencies.items() if samples},
-        without_service=longest_gap(times, kill.killed_at, max(kill.killed_at, end))[0],
+        downtime=longest_gap(times, kill.killed_at, max(kill.killed_at, end))[0],
         killed_node=kill.killed_node,
         new_leader=kill.new_leader,
         led_after=kill.elected_after,
@@ -218,7 +218,7 @@ _SUMMARY_ROW_FORMATTERS: Final[dict[str, Callable[[WorkloadOutcome], str]]] = {
     "commands committed": lambda one: f"{one.commands:,}",
     "read p50 / p95 / p99 (ms)": lambda one: _format_percentiles(one.latency.get("read")),
     "write p50 / p95 / p99 (ms)": lambda one: _format_percentiles(one.latency.get("write")),
-    "failover downtime": lambda one: format_duration(one.without_service),
+    "failover downtime": lambda one: format_duration(one.downtime),
     "new leader": lambda one: _format_node_and_delay(one.new_leader, one.led_after),
     "killed node recovered": lambda one: _format_node_and_delay(one.killed_node, one.back_after),
     "failed operations": lambda one: ", ".join(f"{count:,} {error}" for error, count in one.errors.items()),

@@ -190,7 +190,7 @@ class Plan:
     growth_records: int = option(2_000_000, "Number of records to add.", least=1)
     archive_label: str = ""  # describes `archive` if the benchmark has started its server
     node_counts: tuple[int, ...] = ()  # the group sizes if `nodes` was given as a list; `nodes` is then the first
-    group_pipes: bool = True  # whether the `nodes` section also measures the replicated write baseline
+    group_pipes: bool = True  # whether the `group-size` section also measures the replicated write baseline
     read_kinds: tuple[str, ...] = ("linearizable", "lease", "follower", "stale")
     snapshots: int = 5
     # Fraction of `recovery_commands` written since the last snapshot, at each kill.

@@ -11,13 +11,13 @@ from rayraft.bench.plan import Plan, SharedGroup
 # Ordered so that as many as possible share a group. Together they take about six minutes on two cores.
 QUICK_SECTIONS: Final = (
     "sequential",
-    "single",
-    "callers",
+    "pipelined",
+    "threads",
     "coroutines",
     "peers",
-    "nodes",
+    "group-size",
     "reads",
-    "sizes",
+    "value-size",
     "snapshots",
     "recovery",
     "memory",
@@ -39,7 +39,7 @@ def quick_options(keys: int | None = None) -> dict[str, int]:
 
 def quick_plan(plan: Plan, sections: Iterable[str] = ()) -> Plan:
     """Return ``plan`` with a shared group and fewer variants of each measurement, except those that the user set."""
-    needs_callers = "caller_processes" in plan.given or not {"workers", "steady_state"}.isdisjoint(sections)
+    needs_callers = "caller_processes" in plan.given or not {"workers", "steady-state"}.isdisjoint(sections)
     return replace(
         plan,
         value_sizes=plan.value_sizes if "value_sizes" in plan.given else (1 << 20,),

@@ -23,7 +23,7 @@ from rayraft.ray.session import is_connected
 
 PLAN_OPTIONS: Final = (*PLAN_FIELDS_BY_OPTION, "data_dir", "keep", "fsync", "links")
 RUN_OPTIONS: Final = ("only", "memory", "repeats", "address", "machines", "cores", "arguments", *OUTPUT_OPTIONS)
-SWITCHES: Final = ("keep", "fsync", "links", "channels", "memory")
+SWITCHES: Final = ("keep", "fsync", "links", "memory")
 QUICK_KEYS_SECTIONS: Final = ("snapshots", "recovery", "memory", "reshard")  # the sections that `--keys` sizes
 
 
@@ -54,14 +54,12 @@ def parse_request(
     not set. ``spell`` returns an option's name as the user writes it.
     """
     known = (*PLAN_OPTIONS, *RUN_OPTIONS, *["keys"] * quick)
-    if unknown := [name for name in options if name not in (*known, "channels")]:
+    if unknown := [name for name in options if name not in known]:
         raise unknown_option_error(unknown, known)
     given = {name: value for name, value in options.items() if value is not None}
     for name in SWITCHES:
         if given.get(name) and str(given[name]).lower() in ("false", "no", "off", "0"):  # it would count as true
             raise BadConfiguration(f"{name} must be True or False, not {given[name]!r}")
-    if "channels" in given:  # an older name
-        given["links"] = given.pop("channels") and given.get("links", True)
     if given.get("data_dir"):
         expand_path("data_dir", given["data_dir"])
     chosen = {name: value for name, value in given.items() if name in PLAN_OPTIONS}
@@ -73,7 +71,7 @@ def parse_request(
     keys = {name: name if SECTIONS.get(name) is run else USER_METHODS for name, run in sections.items()}
     if quick:
         plan = quick_plan(plan, keys.values())
-    if "workload" in keys.values():
+    if "ycsb" in keys.values():
         plan = replace(plan, workload_configs=tuple(configure_workloads(plan.workloads, plan.properties)))
     check_plan(plan, [key for key in keys.values() if key != USER_METHODS], USER_METHODS in keys.values())
 
@@ -129,14 +127,18 @@ def _is_method(candidate: object) -> bool:
     return hasattr(candidate, "remote") and hasattr(candidate, "_name")
 
 
-def _resolve(selected: Iterable[Any], arguments: Any) -> dict[str, SectionFunction]:
+def _resolve(selected: Sequence[Any], arguments: Any) -> dict[str, SectionFunction]:
     """Return the function of each section and method, by the key of its results."""
+    built_in = {each: check_sections(_section_names(each)) for each in selected if isinstance(each, str)}
+    reserved = {name for names in built_in.values() for name in names}
     sections: dict[str, SectionFunction] = {}
     for each in selected:
         if isinstance(each, str):
-            sections |= {name: SECTIONS[name] for name in check_sections(_section_names(each))}
+            sections |= {name: SECTIONS[name] for name in built_in[each]}
         elif _is_method(each):
-            name = each._name if each._name not in sections else f"{each._name} {len(sections) + 1}"
+            name = each._name
+            if name in sections or name in reserved:
+                name = f"{name} {len(sections) + 1}"
             own_arguments = arguments.get(each._name, ()) if isinstance(arguments, dict) else arguments
             sections[name] = method_section(each, own_arguments)
         else:

@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any, Final
 
-from rayraft.bench.aliases import section_key, section_label
 from rayraft.bench.plan import Plan
 from rayraft.bench.sections.index import CATALOG, SECTIONS, sections_using
 from rayraft.bench.sections.workloads import check_workloads
 from rayraft.errors import BadConfiguration
+from rayraft.formats.bench_results import CONVERSIONS
 
-DEFAULT_SECTIONS: Final = ("sequential", "links", "packed", "single", "workload", "kills")
+DEFAULT_SECTIONS: Final = ("sequential", "links", "batched", "pipelined", "ycsb", "failover")
 ALL_SECTIONS_KEYWORD: Final = "all"
 OPEN_LOOP_SECTIONS: Final = sections_using("rate")
 # These run once for a list of group sizes: they compare the sizes themselves, or do not apply `nodes`.
-RUN_ONCE_SECTIONS: Final = ("curve", "nodes", *(name for name in SECTIONS if name not in sections_using("nodes")))
+RUN_ONCE_SECTIONS: Final = ("curve", "group-size", *(name for name in SECTIONS if name not in sections_using("nodes")))
 # A reader assumes that these describe the whole run, so every section that ignores one is named. Any other option
 # belongs to particular sections, and is reported only if none of them is selected.
 GENERAL_OPTIONS: Final = frozenset(
@@ -29,10 +29,10 @@ MAX_SUGGESTED_SECTIONS: Final = 6
 def default_sections(plan: Plan, given: Collection[str]) -> list[str]:
     """Return the sections to run if the user named none: those that the ``given`` options are meant for."""
     if {"workload", "properties"} & {*given}:
-        return ["workload"]
+        return ["ycsb"]
     if plan.node_counts:
         return ["curve"]
-    return ["offered"] if plan.rate else [*DEFAULT_SECTIONS]
+    return ["open-loop"] if plan.rate else [*DEFAULT_SECTIONS]
 
 
 def check_plan(plan: Plan, names: Collection[str], has_user_methods: bool = False) -> None:
@@ -41,20 +41,23 @@ def check_plan(plan: Plan, names: Collection[str], has_user_methods: bool = Fals
         CATALOG[name].check(plan)
     if plan.rate and names and not has_user_methods and not {*names} & {*OPEN_LOOP_SECTIONS}:
         raise BadConfiguration(
-            f"--rate applies to the sections {', '.join(map(section_label, OPEN_LOOP_SECTIONS))}, not "
-            f"{', '.join(map(section_label, names))}: choose one of those, or remove --rate"
+            f"--rate applies to the sections {', '.join(OPEN_LOOP_SECTIONS)}, not "
+            f"{', '.join(names)}: choose one of those, or remove --rate"
         )
-    if "workload" in names:
+    if "ycsb" in names:
         check_workloads(plan)
 
 
 def check_sections(names: Iterable[str]) -> list[str]:
-    """Return the keys of the named sections, resolving aliases and `all`. Raises BadConfiguration."""
-    names = list(dict.fromkeys(map(section_key, names)))
+    """Return the named sections, with `all` expanded. Raises BadConfiguration."""
+    names = list(dict.fromkeys(names))
     unknown = [name for name in names if name not in (*SECTIONS, ALL_SECTIONS_KEYWORD)]
+    renamed = [f"{CONVERSIONS[name].section} instead of {name}" for name in unknown if name in CONVERSIONS]
+    if renamed:
+        raise BadConfiguration(f"unknown section {', '.join(unknown)}: use {', '.join(renamed)}")
     if unknown or not names:
         problem = f"unknown section {', '.join(unknown)}" if any(unknown) else "no section selected"
-        raise BadConfiguration(f"{problem}: choose from {', '.join(map(section_label, SECTIONS))}")
+        raise BadConfiguration(f"{problem}: choose from {', '.join(SECTIONS)}")
     return list(SECTIONS) if ALL_SECTIONS_KEYWORD in names else names
 
 
@@ -74,7 +77,7 @@ def ignored_option_warnings(
             continue
         for reason in dict.fromkeys(reasons.values()):
             if reason is not None:
-                names = ", ".join(section_label(name) for name in reasons if reasons[name] == reason)
+                names = ", ".join(name for name in reasons if reasons[name] == reason)
                 yield f"{spell(option)} is ignored by {names}{reason and ': '}{reason}."
 
 
@@ -93,14 +96,14 @@ def _why_ignored(
         return None if given[option] == fixed else always
     if option not in record.options:
         users = sections_using(option)
-        return f"it applies to {', '.join(map(section_label, users))}" if len(users) <= MAX_SUGGESTED_SECTIONS else ""
+        return f"it applies to {', '.join(users)}" if len(users) <= MAX_SUGGESTED_SECTIONS else ""
     if (other := record.overridden_by.get(option)) and other in given:
         return f"{spell(other)} takes precedence"
-    if (section, option) == ("nodes", "nodes") and not plan.node_counts:
+    if (section, option) == ("group-size", "nodes") and not plan.node_counts:
         return f"give a list of sizes, or set {spell('group_sizes')}"
-    if (section, option) == ("workload", "outstanding") and plan.clients and not plan.rate:
+    if (section, option) == ("ycsb", "outstanding") and plan.clients and not plan.rate:
         return f"{spell('clients')} takes precedence"
-    is_for_etcd = (section, option) in (("disk", "etcd"), ("disk", "seconds"), ("steady_state", "etcd"))
+    is_for_etcd = (section, option) in (("disk", "etcd"), ("disk", "seconds"), ("steady-state", "etcd"))
     if is_for_etcd and "etcd" not in plan.disk_references:
         return f"it applies to etcd, which {spell('disk_references')} omits"
     return None

@@ -13,7 +13,6 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
-from rayraft.bench.aliases import section_label, split_size, with_size
 from rayraft.bench.emulated import measured_round_trips
 from rayraft.bench.group_watch import watch_groups
 from rayraft.bench.harness.section import Section, SectionFunction
@@ -29,6 +28,7 @@ from rayraft.bench.report.report import Report
 from rayraft.bench.report.results import Results
 from rayraft.bench.report.sizes import sizes_results
 from rayraft.bench.report.wording import counted
+from rayraft.bench.section_keys import split_size, with_size
 from rayraft.bench.sections.index import CATALOG, SECTIONS, USER_METHODS, sections_using
 from rayraft.bench.selection import RUN_ONCE_SECTIONS, check_sections
 from rayraft.bench.session import reserve_machines
@@ -115,7 +115,7 @@ def _max_nodes(plan: Plan, names: Collection[str]) -> int:
     """Return the size of the largest group that these sections start."""
     if SECTIONS.keys().isdisjoint(names):  # the user's own object is already running
         return 0
-    return max(*plan.sizes_to_measure, *(plan.group_sizes if "nodes" in names else [0]))
+    return max(*plan.sizes_to_measure, *(plan.group_sizes if "group-size" in names else [0]))
 
 
 def _run_and_print_sections(
@@ -146,11 +146,11 @@ def _run_and_print_sections(
                 results = chosen[name](replace(plan, repeat=repeat), stage)
             except BaseException as error:
                 reason = f"{type(error).__name__}: {error}".removesuffix(": ")
-                report.ended_early = f"in section {section_label(name)}: {reason}"
+                report.ended_early = f"in section {name}: {reason}"
                 with contextlib.suppress(OSError):  # the terminal may have hung up
                     if stage.finished_so_far is not None:
                         _add_and_print(report, repeat, name, stage.finished_so_far, console, late_heading)
-                    stage.print_line(f"The run ended early in section {section_label(name)}.")
+                    stage.print_line(f"The run ended early in section {name}.")
                 raise
             stage.keep(results)
             _add_and_print(report, repeat, name, results, console, late_heading)
@@ -168,7 +168,7 @@ def _run_and_print_sections(
 
 
 def _save_with(save_draft: Callable[[Report], None], report: Report, repeat: int, name: str, results: Results) -> None:
-    reason = f"in or after section {section_label(name)}: the run was killed, or is still going on"
+    reason = f"in or after section {name}: the run was killed, or is still going on"
     draft = Report(report.surroundings, report.settings, [{**each} for each in report.repeats], reason)
     draft.add(repeat, name, results)
     save_draft(draft)
@@ -214,7 +214,7 @@ def _iterate_repeats_and_sections(names: list[str], repeats: int, stage: Progres
             remaining = sum(took.get(names[later % len(names)], usual) for later in range(index, total))
             rest = f", about {format_duration(round(remaining))} left" if took else ""
             which = f" (repeat {repeat + 1} of {repeats})" if repeats > 1 else ""
-            stage.print_line(f"[dim][{index + 1}/{total}] {section_label(name)}{which}{rest}[/]")
+            stage.print_line(f"[dim][{index + 1}/{total}] {name}{which}{rest}[/]")
         begin = time.monotonic()
         yield repeat, name
         took[name] = time.monotonic() - begin

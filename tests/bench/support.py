@@ -138,7 +138,7 @@ def latency(seconds: float) -> Latency:
 def throughput(rate: float, size: int = 256) -> ThroughputResult:
     put = {"update": latency(0.01)}
     return ThroughputResult(
-        "put", "packed", 8, 100, size, 10, 100, 100, 1.0, rate, put, {}, 0, Verification(), rate * 1.25
+        "put", "batched", 8, 100, size, 10, 100, 100, 1.0, rate, put, {}, 0, Verification(), rate * 1.25
     )
 
 
@@ -179,44 +179,42 @@ def everything(speed: float) -> dict[str, Results]:
     grown = [ScalingPoint(count, count // 3, speed * 5e3 * count, 1e4 * count, one, good) for count in (3, 12)]
     return {
         "sequential": sequential_results(256, [latency(0.0012 / speed), *[one] * 5]),
-        "anatomy": breakdown_results(256, 64, {"alone": around, "busy": around}, one, latency(0.003)),
+        "breakdown": breakdown_results(256, 64, {"sequential": around, "busy": around}, one, latency(0.003)),
         **dict.fromkeys(
-            ("workers", "handles", "slow_disk", "queue", "durable"), paired_results("Paired", paired, [], True)
+            ("workers", "handles", "slow-disk", "queue", "durable"), paired_results("Paired", paired, [], True)
         ),
-        "large_calls": large_call_results(Plan(), {name: [0.1, 0.2] for name in ("push", "disk", "pull", "actor")}, 0),
-        "steady_state": steady_results(
+        "large-calls": large_call_results(Plan(), {name: [0.1, 0.2] for name in ("push", "disk", "pull", "actor")}, 0),
+        "steady-state": steady_results(
             Plan(),
             {name: SteadyRun(rounds_of(0.002 / speed)[0], Activity(0, 3), True) for name in ("KeyValue", "etcd")},
             {},
         ),
         "growth": growth_results(1000, 1.0, [0.001, 0.2], 0),
         "links": plain("links.one.p50", 0.002 / speed),
-        "packed": throughput(90_000 * speed).results(),
-        "single": throughput(60_000 * speed).results(),
-        "callers": throughput(9_000 * speed).results(),
+        "batched": throughput(90_000 * speed).results(),
+        "pipelined": throughput(60_000 * speed).results(),
+        "threads": throughput(9_000 * speed).results(),
         "coroutines": throughput(9_500 * speed).results(),
-        "offered": open_loop_results(256, 70_000, one, steps, good),
+        "open-loop": open_loop_results(256, 70_000, one, steps, good),
         "curve": curve_results(256, 2.0, [Curve(name, 3, steps) for name in ("rayraft", "etcd")], Systems()),
         "processes": process_results(
             256, [CombinedResult(count, 1, 100, 1e4 * count, 9e3, one, 0) for count in (1, 4)]
         ),
-        "sizes": Results(
+        "value-size": Results(
             "Sizes",
             [Row("1 MiB", throughput(300.0).batched_put_table_cells("1048576"))],
             [baselines.REPLICATED_WRITE_FOOTNOTE],
         ),
-        "nodes": group_size_results({3: throughput(90_000), 5: throughput(60_000)}),
-        "shards": scaling_results(256, grown),
+        "group-size": group_size_results({3: throughput(90_000), 5: throughput(60_000)}),
+        "sharding": scaling_results(256, grown),
         "reshard": resharding_results(4, 1_000_000, 30.0, (3e3, 2e3), (one, one), 0, good),
         "idle": plain("cores", 0.03 / speed),
         "reads": read_mode_results(256, 100, latency(0.002), 60_000, 400_000, kinds),
-        "workload": workload_results(
-            {name: replace(throughput(speed * 5e4), workload=name) for name in ("A", "D", "put")}
-        ),
-        "writes": plain("packed.amplification", 1.1, Unit.BYTES),
+        "ycsb": workload_results({name: replace(throughput(speed * 5e4), workload=name) for name in ("A", "D", "put")}),
+        "write-amplification": plain("batched.amplification", 1.1, Unit.BYTES),
         "snapshots": snapshot_results(1000, 256, [1.0], [(0.03, 0.02)], 5e4, True),
         "recovery": recovery_results(256, 100, [RecoverySample(1000, 2.0, 0.1), RecoverySample(401_000, 3.0, 1.1)]),
-        "kills": kills(0.1, 0.1),
+        "failover": kills(0.1, 0.1),
         "memory": memory_results(
             256, 10, [ResourceUsageSample(step * 100, {1: 1 << 27, 2: 1 << 27}, 1 << 20, 10) for step in range(3)]
         ),

@@ -50,7 +50,7 @@ def test_report_tells_separate_processes_from_a_shared_handle() -> None:
         assert label in text(results.table())
     assert "closed loop, threads: etcd" in dict(results.labeled_rows())  # the name in exported files
     figures = Report({}, {}, [{"peers": results}]).figures()
-    assert {f"peers.{name}.etcd.ours" for name in ("processes", "callers", "threads")} <= figures.keys()
+    assert {f"peers.{name}.etcd.rayraft_ratio" for name in ("processes", "callers", "threads")} <= figures.keys()
     assert "put throughput, separate processes" in [row.name for row in comparison_results(figures).rows]
     assert "separate processes" in highlights(figures)[0]
 

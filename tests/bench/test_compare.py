@@ -23,7 +23,7 @@ def run_of(path: Path, gaps: list[float], **surroundings: str) -> Path:
     Report(
         {"commit": path.stem, **surroundings},
         plan_settings_as_json(Plan()),
-        [{"kills": kills(gap, gap)} for gap in gaps],
+        [{"failover": kills(gap, gap)} for gap in gaps],
     ).save(path)
     return path
 
@@ -60,7 +60,7 @@ def test_comparison_verdict_is_better_worse_noise_or_too_few_repeats(tmp_path: P
     few = run_of(tmp_path / "few.json", [0.01, 0.01, 0.01])
 
     def verdict(before: Path, after: Path) -> str:
-        return next(one.verdict for one in compare(before, after).changes if one.name == "kills.without_service.p50")
+        return next(one.verdict for one in compare(before, after).changes if one.name == "failover.downtime.p50")
 
     assert verdict(slow, fast) == "better"
     assert verdict(fast, slow) == "worse"
@@ -106,7 +106,9 @@ def test_comparison_rejects_a_file_that_is_not_a_benchmark_report(tmp_path: Path
 def test_comparison_warns_of_lost_writes_aborted_runs_and_missing_sections(tmp_path: Path) -> None:
     """A comparison warns of runs that crashed or lost writes, even if no figure has changed."""
     before = run_of(tmp_path / "a.json", [0.1, 0.2])
-    report = Report({}, plan_settings_as_json(Plan()), [{"kills": kills(0.1, lost=1), "memory": plain("growth", 5.0)}])
+    report = Report(
+        {}, plan_settings_as_json(Plan()), [{"failover": kills(0.1, lost=1), "memory": plain("growth", 5.0)}]
+    )
     report.ended_early = "in section peers: NoQuorum: nobody leads"
     report.save(tmp_path / "b.json")
     assert compare(before, before).warnings == []
@@ -126,9 +128,7 @@ def test_comparison_can_hide_unchanged_metrics_but_counts_them_all(tmp_path: Pat
 
 def test_runs_differ_if_their_workload_files_do() -> None:
     before, after = (
-        Report(
-            {}, {}, [{"workload": replace(plain("p50", 1), details={"properties": {"file": {"threadcount": count}}})}]
-        )
+        Report({}, {}, [{"ycsb": replace(plain("p50", 1), details={"properties": {"file": {"threadcount": count}}})}])
         for count in ("1", "16")
     )
     assert after.compare(before).differences == ["properties.file.threadcount: 1 and 16 (in ycsb)"]

@@ -11,7 +11,6 @@ import pytest
 from rich.console import Console
 
 import rayraft
-from rayraft.bench.aliases import section_label
 from rayraft.bench.load.bottleneck import check_cpu, collect_warnings
 from rayraft.bench.load.loops import CallStats
 from rayraft.bench.load.open_loop import OfferedLoadResult
@@ -86,8 +85,8 @@ def test_latency_curve_ends_where_most_repeats_saturate() -> None:
 def test_several_group_sizes_repeat_each_benchmark_section_except_curve_and_peers(nodes: Any) -> None:
     plan = Plan.from_options(nodes=nodes)
     assert (default_sections(plan, ["nodes"]), plan.group_sizes) == (["curve"], (3, 5))
-    keys = expand_sizes(plan, {name: SECTIONS[name] for name in ("anatomy", "curve", "peers")})
-    assert [*map(section_label, keys)] == ["breakdown@3", "breakdown@5", "curve", "peers"]
+    keys = expand_sizes(plan, {name: SECTIONS[name] for name in ("breakdown", "curve", "peers")})
+    assert [*keys] == ["breakdown@3", "breakdown@5", "curve", "peers"]
 
 
 @pytest.mark.parametrize(
@@ -105,7 +104,7 @@ def test_several_group_sizes_repeat_each_benchmark_section_except_curve_and_peer
 )
 def test_invalid_options_are_rejected_before_ray_starts(options: dict[str, Any], problem: str) -> None:
     with pytest.raises(BadConfiguration, match=problem):
-        rayraft.benchmark("kills", **options)
+        rayraft.benchmark("failover", **options)
 
 
 def test_curve_and_ycsb_run_at_a_fixed_rate_and_write_json_and_csv(
@@ -114,12 +113,12 @@ def test_curve_and_ycsb_run_at_a_fixed_rate_and_write_json_and_csv(
     hide_etcd(monkeypatch)
     files = {"json": tmp_path / "a.json", "csv": tmp_path / "a.csv"}
     report = rayraft.benchmark(
-        "curve", "workload", nodes=1, rate=200, seconds=0.5, warmup=0.1, records=200, workload="F,put", **files
+        "curve", "ycsb", nodes=1, rate=200, seconds=0.5, warmup=0.1, records=200, workload="F,put", **files
     )
     saved = json.loads(files["json"].read_text())["repeats"][0]
     assert not report.broken
     assert all(one["points"][0]["latency"]["count"] for one in saved["curve"]["curves"])
-    rows = saved["workload"]["rows"]
+    rows = saved["ycsb"]["rows"]
     assert {name: {*row["latency"]} for name, row in rows.items()} == {
         "F": {"read", "read-modify-write"},
         "put": {"update"},

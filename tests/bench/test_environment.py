@@ -61,7 +61,7 @@ def test_every_report_names_the_version_of_etcd(tmp_path: Path, monkeypatch: pyt
     assert report.as_json()["surroundings"]["etcd"] == "3.5.99"
     for shown in (printed, repr(report), render_page(report, []).partition("<script")[0]):
         assert "3.5.99" in shown
-    assert "etcd" not in run(plan, "kills", FAILOVER)[0].surroundings
+    assert "etcd" not in run(plan, "failover", FAILOVER)[0].surroundings
 
 
 @pytest.mark.parametrize("name", ["missing", ".", "etcdctl", "data"])
@@ -72,7 +72,7 @@ def test_etcd_option_rejects_a_path_that_is_not_an_etcd_binary(tmp_path: Path, n
         Plan.from_options(etcd=tmp_path / name)
 
 
-@pytest.mark.parametrize(("machines", "warnings"), [(7, []), (5, ["kills: The 7 nodes shared 5 machines."])])
+@pytest.mark.parametrize(("machines", "warnings"), [(7, []), (5, ["failover: The 7 nodes shared 5 machines."])])
 def test_report_warns_if_nodes_share_machines(
     monkeypatch: pytest.MonkeyPatch, machines: int, warnings: list[str]
 ) -> None:
@@ -84,8 +84,8 @@ def test_report_warns_if_nodes_share_machines(
         with plan.start_group(stage):
             return FAILOVER
 
-    report = run_sections(Plan(nodes=7), {"kills": section}, Console(quiet=True))
-    assert [f"kills: {each}" for each in report.sections["kills"].warnings] == warnings
+    report = run_sections(Plan(nodes=7), {"failover": section}, Console(quiet=True))
+    assert [f"failover: {each}" for each in report.sections["failover"].warnings] == warnings
 
 
 def test_curve_label_shows_the_machine_count_if_nodes_share_machines() -> None:
@@ -107,4 +107,4 @@ def test_report_warns_of_a_high_load_average_only_if_the_cpus_stay_busy(
     monkeypatch.setattr(cpu, "MAX_SAMPLES", 10)
     report = Report.of(Plan())
     report.surroundings["load_average"] = 1000.0
-    assert ("unreliable" in run(Plan(), "kills", FAILOVER, report)[1]) == warns
+    assert ("unreliable" in run(Plan(), "failover", FAILOVER, report)[1]) == warns

@@ -15,7 +15,6 @@ from rayraft.bench.plan import Plan
 from rayraft.bench.report.metrics import Latency
 from rayraft.bench.report.report import Report, plan_settings_as_json
 from rayraft.bench.report.results import TOO_FEW_SAMPLES_FOOTNOTE, Results, Row
-from rayraft.bench.report.wording import metric_label
 from tests.bench.support import SURROUNDINGS, everything, text
 
 pytestmark = pytest.mark.long
@@ -53,7 +52,17 @@ def test_exports_show_the_sample_count_and_omit_undersampled_percentiles(tmp_pat
 
 
 def test_every_latency_percentile_row_has_a_sample_count() -> None:
-    for section in ("sequential", "packed", "offered", "curve", "processes", "reads", "kills", "peers", "coordination"):
+    for section in (
+        "sequential",
+        "batched",
+        "open-loop",
+        "curve",
+        "processes",
+        "reads",
+        "failover",
+        "peers",
+        "coordination",
+    ):
         for row in everything(1.0)[section].rows:
             for column, cell in row.cells.items():
                 if column in ("p50", "p99") and getattr(cell, "unit", None) == "s":
@@ -84,5 +93,5 @@ def test_comparison_table_wraps_metric_names_only_after_a_dot(width: int) -> Non
     with console.capture() as captured:
         report.compare(report).print(console)
     shown = captured.get()
-    assert all(part in shown for name in report.figures() for part in metric_label(name).split("."))
+    assert all(part in shown for name in report.figures() for part in name.split("."))
     assert "30,000/s" in shown

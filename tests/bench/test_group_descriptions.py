@@ -35,7 +35,7 @@ SAVED_RESULTS = sorted((Path(__file__).parents[2] / "benchmarks" / "results").gl
 
 def report_of(*groups: GroupDescription, **surroundings: Any) -> Report:
     section = replace(plain("put", 1.0), groups=groups)
-    return NotebookReport({**SURROUNDINGS, **surroundings}, plan_settings_as_json(Plan()), [{"single": section}])
+    return NotebookReport({**SURROUNDINGS, **surroundings}, plan_settings_as_json(Plan()), [{"pipelined": section}])
 
 
 def outputs(report: Report) -> list[str]:
@@ -133,7 +133,7 @@ def test_comparison_opens_results_without_groups_and_says_so() -> None:
 
 
 def test_a_comparison_shows_no_relative_change_from_zero() -> None:
-    saved = replace(report_of(), repeats=[{"single": plain("errors", 0.0)}]).as_json()
+    saved = replace(report_of(), repeats=[{"pipelined": plain("errors", 0.0)}]).as_json()
     [change] = [column for column in compare(saved, saved).table().columns if column.header == "change"]
     assert [*change.cells] == ["-"]
 

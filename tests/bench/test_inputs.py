@@ -58,7 +58,7 @@ def run(line: str) -> str:
 
 def test_repeated_lists_are_combined(requests: list[Request]) -> None:
     printed = run("--only reads --only=ycsb,processes --nodes 1 --nodes 3,5 --processes 2 --processes 8")
-    assert [*requests[0].sections] == ["reads", "workload", "processes"]
+    assert [*requests[0].sections] == ["reads", "ycsb", "processes"]
     assert (requests[0].plan.node_counts, requests[0].plan.processes) == ((1, 3, 5), (2, 8))
     assert "the last" not in printed
     run("quick --only reads --only links")

@@ -12,6 +12,7 @@ import pytest
 
 from rayraft.bench.load.verifier import Verification
 from rayraft.bench.plan import Plan
+from rayraft.bench.report.compare import SavedRun
 from rayraft.bench.report.metrics import Metric
 from rayraft.bench.report.paths import CallPath
 from rayraft.bench.report.results import Results
@@ -30,7 +31,7 @@ OTHERS = "archive breakdown clients coordination disk growth kills large-calls r
 
 def load(file: str) -> tuple[str, Any]:
     """Return the section in a stored run, and the run."""
-    stored = json.loads((RESULTS / f"{file}.json").read_text())
+    stored = SavedRun.read(RESULTS / f"{file}.json", file).content
     [section] = stored["repeats"][0]
     return section, stored
 
@@ -78,7 +79,7 @@ def test_results_have_the_stored_keys(file: str) -> None:
     examples = everything(1.0) | {
         "archive": example_archive_results(size=250_000_000),
         "disk": disk_results([column_of("2gb", **load("disk")[1]["repeats"][0]["disk"]["columns"]["2gb"])]),
-        "kills": replace(GAPS, actor_back=[1.0] * 3).results(Verification()),
+        "failover": replace(GAPS, actor_back=[1.0] * 3).results(Verification()),
         "processes": process_results(256, [crowd, replace(crowd, clients=2000)]),
     }
     check_keys(section, stored, examples[section])

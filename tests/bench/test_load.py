@@ -77,7 +77,7 @@ def test_every_workload_completes_without_errors_in_every_client_style(
 @pytest.mark.parametrize("batch", [10, RECORDS])
 def test_batched_load_completes_every_put_without_loss(store: Store, witness: WriteVerifier, batch: int) -> None:
     """A batch may have more puts than a writer has keys. Then it puts some keys twice."""
-    result = run(store, witness, "put", ClientStyle.PACKED, operations=403, batch=batch)
+    result = run(store, witness, "put", ClientStyle.BATCHED, operations=403, batch=batch)
     assert result.operations == result.command_count == 403
     assert witness.verify(store).intact
 
@@ -104,7 +104,7 @@ def test_put_many_load_sends_batches_of_distinct_keys_from_one_writer(
     assert witness.verify(store).intact
 
 
-@pytest.mark.parametrize("style", [ClientStyle.PIPELINED, ClientStyle.PACKED, ClientStyle.MANY])
+@pytest.mark.parametrize("style", [ClientStyle.PIPELINED, ClientStyle.BATCHED, ClientStyle.MANY])
 def test_put_values_are_generated_before_timing_starts(
     store: Store, witness: WriteVerifier, style: ClientStyle, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -252,7 +252,7 @@ def test_recorded_history_of_a_load_is_complete_and_linearizable(
     assert history.keys >= RECORDS
 
 
-@pytest.mark.parametrize("style", [ClientStyle.PIPELINED, ClientStyle.PACKED, ClientStyle.MANY])
+@pytest.mark.parametrize("style", [ClientStyle.PIPELINED, ClientStyle.BATCHED, ClientStyle.MANY])
 def test_verifier_ignores_puts_that_were_prepared_but_never_sent(
     store: Store, witness: WriteVerifier, style: ClientStyle
 ) -> None:
@@ -264,7 +264,7 @@ def test_verifier_ignores_puts_that_were_prepared_but_never_sent(
     assert verification.intact
 
 
-@pytest.mark.parametrize(("style", "batch"), [(ClientStyle.PACKED, 100), (ClientStyle.MANY, 12)])
+@pytest.mark.parametrize(("style", "batch"), [(ClientStyle.BATCHED, 100), (ClientStyle.MANY, 12)])
 def test_recorded_history_of_batched_puts_is_linearizable(
     store: Store, witness: WriteVerifier, style: ClientStyle, batch: int
 ) -> None:
@@ -417,7 +417,7 @@ def test_generated_value_encodes_its_version(witness: WriteVerifier) -> None:
         ({"operations": 1, "width": 0}, "width must be above 0"),
         ({"operations": 1, "batch": -1}, "batch must be above 0"),
         ({"operations": 1, "style": ClientStyle.CLOSED, "width": 51}, "51 writers"),
-        ({"operations": 1, "style": ClientStyle.PACKED, "width": 4}, "batches need plain puts"),
+        ({"operations": 1, "style": ClientStyle.BATCHED, "width": 4}, "batches need plain puts"),
         ({"operations": 1, "style": ClientStyle.MANY, "width": 4}, "batches need plain puts"),
         (
             {"workload": PUT_ONLY_WORKLOAD, "operations": 1, "style": ClientStyle.MANY, "width": 4, "batch": 13},
@@ -437,7 +437,7 @@ def test_verifier_rejects_a_value_size_smaller_than_its_header() -> None:
 
 @pytest.mark.parametrize(("records", "covered"), [(30, 16), (31, 24), (32, 32), (10, 10)])
 def test_warning_counts_the_records_that_batched_puts_cover(records: int, covered: int) -> None:
-    load, store = Load(PUT_ONLY_WORKLOAD, records, ClientStyle.PACKED, 2, 8, operations=200), Store()
+    load, store = Load(PUT_ONLY_WORKLOAD, records, ClientStyle.BATCHED, 2, 8, operations=200), Store()
     run_load(store, load, WriteVerifier(16))
     with collect_warnings() as warnings:
         check_key_coverage(load)

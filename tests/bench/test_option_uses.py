@@ -16,7 +16,6 @@ from typer.testing import CliRunner
 
 import rayraft
 from rayraft.bench import notebook
-from rayraft.bench.aliases import section_label
 from rayraft.bench.load.bottleneck import collect_warnings
 from rayraft.bench.plan import Plan, option_flag
 from rayraft.bench.report.report import Report
@@ -30,7 +29,7 @@ from tests.bench.support import plain, text, throughput
 
 # Options that a section's code mentions without applying them.
 READ_IN_VAIN = {
-    "sizes": {"value_size"},  # replaced by each of `value_sizes`
+    "value-size": {"value_size"},  # replaced by each of `value_sizes`
     "links": {"links"},  # replaced by both settings
     "snapshots": {"records"},  # replaced by `snapshot_keys`
     "recovery": {"warmup"},  # only timed loads are warmed up
@@ -75,14 +74,14 @@ def test_each_option_is_applied_or_reported(section: str, monkeypatch: pytest.Mo
     monkeypatch.setattr("rayraft.bench.harness.section.sys", SimpleNamespace(platform="linux"))
     what, applied = METHOD if section == USER_METHODS else section, applied_by(section)
     for option in SECTION_OPTIONS:
-        value = (3, 5) if option == section == "nodes" else VALUES.get(option, 100)
+        value = (3, 5) if (section, option) == ("group-size", "nodes") else VALUES.get(option, 100)
         for quick in False, True:
             if option == "rate" and option not in applied:
                 with pytest.raises(BadConfiguration, match="--rate applies to"):
                     parse_request([what], {option: value}, quick=quick)
                 continue
             found = parse_request([what], {option: value}, quick=quick).plan.option_warnings
-            label = "deposit" if what is METHOD else section_label(section)
+            label = "deposit" if what is METHOD else section
             expected = [] if option in applied else [f"{option} is ignored by {label}"]
             assert [warning.partition(":")[0].rstrip(".") for warning in found] == expected
 
@@ -158,13 +157,13 @@ def bench(*words: str) -> str:
 
 def test_every_command_line_option_is_a_keyword() -> None:
     names = {option.name.removesuffix("_file") for option in all_commands().commands["bench"].params}
-    assert names - {"channels", "help_all"} == {*PLAN_OPTIONS, *RUN_OPTIONS} - {"arguments"}
+    assert names - {"help_all"} == {*PLAN_OPTIONS, *RUN_OPTIONS} - {"arguments"}
 
 
 def test_command_line_and_python_build_the_same_plan(plans: list[Plan]) -> None:
     options = {"only": "processes", "processes": 2, "nodes": 1, "seconds": 8, "records": 40_000}
-    bench(*(word for name, value in options.items() for word in (option_flag(name), str(value))), "--no-channels")
-    rayraft.benchmark(channels=False, **options)
+    bench(*(word for name, value in options.items() for word in (option_flag(name), str(value))), "--no-links")
+    rayraft.benchmark(links=False, **options)
     assert plans[0] == plans[1]
     assert (plans[0].processes, plans[0].settings.links) == ((2,), False)
 

@@ -132,7 +132,7 @@ def test_page_gives_advice_about_the_load_generator_once_and_describes_a_group_o
     warnings = [f"The load generator was the bottleneck ({load})." for load in ("puts", "gets")]
     group = GroupDescription(1, 3, 0, 0, [["1"], ["2"], ["3"]], 3)
     section = replace(sequential(0.1), warnings=[*warnings, "Calls failed."], groups=[group])
-    page = page_of(report_of({"single": section, "packed": section}))
+    page = page_of(report_of({"pipelined": section, "batched": section}))
     opening, _, details = page.partition("<h2")
     assert "bottleneck" not in opening
     assert opening.count("Calls failed.") == 2

@@ -29,7 +29,7 @@ from tests.bench.support import peer_shapes, text
 
 
 def test_quick_benchmark_includes_every_comparison_scenario_that_has_a_target() -> None:
-    many = ["batches of 120", "best batch", "1000 singly", "best singly", "callers", "threads"]
+    many = ["batches of 120", "best batch", "pipelined 1000", "best pipelined", "callers", "threads"]
     assert [*peer_shapes(quick_plan(Plan()))] == ["sequential", *many, "sequential reads"]
 
 
@@ -74,9 +74,9 @@ def test_etcd_leader_is_found_from_the_status_of_the_members_and_can_be_moved() 
 def test_only_the_concurrent_callers_scenario_uses_coroutines_even_at_equal_concurrency() -> None:
     shapes = {name: shapes["rayraft"] for name, shapes in peer_shapes(Plan(callers=1000, outstanding=1000)).items()}
     assert shapes["callers"].use_coroutines
-    assert not shapes["1000 singly"].use_coroutines
-    assert not shapes["best singly"].use_coroutines
-    assert str(shapes["callers"]) == str(shapes["1000 singly"])
+    assert not shapes["pipelined 1000"].use_coroutines
+    assert not shapes["best pipelined"].use_coroutines
+    assert str(shapes["callers"]) == str(shapes["pipelined 1000"])
 
 
 def test_system_with_zero_throughput_is_shown_with_errors_and_no_ratio() -> None:
@@ -88,7 +88,7 @@ def test_system_with_zero_throughput_is_shown_with_errors_and_no_ratio() -> None
     }
     found = peer_results(16_384, scenarios(Plan()), rounds, Systems())
     assert {"batches_of_120.etcd.rate"} <= {figure.name for figure in found.figures()}
-    assert not [figure.name for figure in found.figures() if "ours" in figure.name or "best_of" in figure.name]
+    assert not [figure.name for figure in found.figures() if "rayraft_ratio" in figure.name or "best_of" in figure.name]
     assert "17,160" in text(found.table())
 
 

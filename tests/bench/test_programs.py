@@ -51,7 +51,7 @@ def test_rayraft_is_reported_without_etcd_and_its_errors_add_up() -> None:
     assert named(paired_results("", {"rayraft": rounds(1, 2, 9)}, [], True)) == {"rayraft.rate": 2, "rayraft.errors": 3}
 
 
-@pytest.mark.parametrize("section", ["workers", "handles", "slow_disk"])
+@pytest.mark.parametrize("section", ["workers", "handles", "slow-disk"])
 def test_every_writer_needs_a_record(section: str) -> None:
     with pytest.raises(BadConfiguration, match="writers need at least"):
         check_plan(Plan(records=7, in_flight=1), [section])

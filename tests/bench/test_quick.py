@@ -25,9 +25,9 @@ def test_quick_benchmark_shares_groups_between_sections_and_leaves_no_data(ray_c
     assert result.output.count("Starting 1 node") == 2, "only `reads` needs other settings"
     assert not data.exists()
 
-    saved, sections = json.loads(file.read_text()), ["callers", "coroutines", "reads"]
+    saved, sections = json.loads(file.read_text()), ["threads", "coroutines", "reads"]
     assert [*saved["repeats"][0]] == sections
     assert {name.partition(".")[0] for name in saved["figures"]} == {*sections}
-    assert saved["repeats"][0]["callers"]["width"] == 3
+    assert saved["repeats"][0]["threads"]["width"] == 3
     for name in sections:
         assert [(group["voters"], group["records"]) for group in saved["groups"][name]] == [(1, 200)]

@@ -1,6 +1,6 @@
-"""Programs read CSV files, histogram logs and `Report.rows()`, so these stay the same when a table is reworded.
+"""Programs read CSV files, histogram logs and `Report.rows()`, so a change to their names is a break.
 
-`released_exports.json` holds what release 84ad2dc3 exports for the example results.
+`released_exports.json` holds what rayraft exports for the example results.
 """
 
 from __future__ import annotations
@@ -45,13 +45,13 @@ def test_exports_have_the_released_names_in_the_released_order(section: str, tmp
     assert exported_names(examples(1.0)[section], tmp_path) == RELEASED[section]
 
 
-def test_csv_has_the_total_rate_apart_from_the_rate_of_puts(tmp_path: Path) -> None:
-    lines = [(one["row"], one["metric"], one["value"]) for one in csv_lines(examples(1.0)["packed"], tmp_path)]
-    assert lines[:2] == [("all operations", "section.rate", "90000.0"), ("put", "", "100.0")]
+def test_csv_has_the_rate_in_the_row_of_the_printed_table(tmp_path: Path) -> None:
+    lines = [(one["row"], one["metric"], one["value"]) for one in csv_lines(examples(1.0)["batched"], tmp_path)]
+    assert lines[0] == ("put", "section.rate", "90000.0")
 
 
-def test_csv_has_a_row_for_the_failed_calls_of_a_peer(tmp_path: Path) -> None:
+def test_csv_has_the_failed_calls_of_a_peer(tmp_path: Path) -> None:
     rounds = {("sequential", "rayraft"): rounds_of(0.001), ("sequential", "etcd"): rounds_of(0.002, errors=3)}
     lines = csv_lines(peer_results(256, scenarios(Plan()), rounds, Systems()), tmp_path)
     failed = [(one["row"], one["column"], one["value"]) for one in lines if "failed" in one["row"] + one["column"]]
-    assert failed == [("sequential puts: etcd, failed", "calls x puts", "3")]
+    assert failed == [("sequential puts: etcd", "failed", "3")]

@@ -13,7 +13,6 @@ from typing import Any
 
 import pytest
 
-from rayraft.bench.aliases import section_label
 from rayraft.bench.load import baselines
 from rayraft.bench.load.verifier import Verification
 from rayraft.bench.load.ycsb import key_name
@@ -26,7 +25,6 @@ from rayraft.bench.report.plots import Plot, draw_breakdown
 from rayraft.bench.report.report import Report, plan_settings_as_json
 from rayraft.bench.report.results import Results, Row
 from rayraft.bench.report.targets import TARGETS_FOOTNOTE
-from rayraft.bench.report.wording import metric_label
 from rayraft.bench.sections.breakdown import span_breakdowns
 from rayraft.bench.sections.coordination import coordination_results
 from rayraft.bench.sections.index import SECTIONS
@@ -74,7 +72,7 @@ def test_html_report_is_self_contained(report: Report, tmp_path: Path) -> None:
     assert "one &lt;of&gt; them" in page
     assert "etcd --name m0" in page
     assert "Other was not measured: is absent" in page
-    assert json.loads((tmp_path / "out" / "report.json").read_text())["figures"]["packed.rate"]["median"] == 90_000
+    assert json.loads((tmp_path / "out" / "report.json").read_text())["figures"]["batched.rate"]["median"] == 90_000
 
 
 def test_html_report_lists_each_metric_with_the_command_that_reproduces_it(report: Report) -> None:
@@ -82,16 +80,16 @@ def test_html_report_lists_each_metric_with_the_command_that_reproduces_it(repor
     copied = [unescape(line) for line in re.findall("<code>(.*?)</code>", render_page(report, []))]
     for name, series in report.figures().items():
         section = name.partition(".")[0]
-        [line] = [line for line in copied if line.startswith(f"{metric_label(name)}: ")]
+        [line] = [line for line in copied if line.startswith(f"{name}: ")]
         assert str(series) in line
-        assert line.endswith(f"2 cores: rayraft bench --repeats 3 --only {section_label(section)})")
+        assert line.endswith(f"2 cores: rayraft bench --repeats 3 --only {section})")
 
 
-def test_medians_and_comparisons_show_standard_terms_but_keep_the_metric_names(report: Report) -> None:
+def test_medians_and_comparisons_show_the_names_of_the_metrics(report: Report) -> None:
     comparison = report.compare(report)
     for table in (report.medians(sys.maxsize), comparison.table()):
         labels = [*map(str, table.columns[0].cells)]
-        assert len({*labels}) == len(report.figures())
+        assert labels == [*report.figures()]
         assert {"failover.downtime.p50", "breakdown.sequential.p50.event_loop"} <= {*labels}
         assert not {"pipe", "packed", "singly", "ours", "anatomy"} & {*re.findall("[a-z]+", " ".join(labels))}
     assert [change.name for change in comparison.changes] == [*report.figures()]
@@ -159,7 +157,7 @@ def test_notebook_report_shows_tables_and_plots_or_an_install_hint(
         pytest.importorskip("matplotlib")
     else:
         monkeypatch.setitem(sys.modules, "matplotlib", None)
-    report.repeats = [{name: repeat[name] for name in ("single", "kills")} for repeat in report.repeats]
+    report.repeats = [{name: repeat[name] for name in ("pipelined", "failover")} for repeat in report.repeats]
     shown = NotebookReport(report.surroundings, report.settings, report.repeats)._repr_html_()
     assert shown.count("<table>") == 3, "two sections and the summary"
     assert shown.count("<img") == (3 if installed else 0)
@@ -173,7 +171,7 @@ def test_html_page_renders_for_each_section_alone() -> None:
 
 
 def test_shard_scaling_is_reported_relative_to_the_fewest_machines(report: Report) -> None:
-    growth = report.sections["shards"]
+    growth = report.sections["sharding"]
     found = {figure.name: figure.value for figure in growth.figures()}
     assert found["12.puts_of_3"] == pytest.approx(4.0)
     assert "4.00 x" in text(growth.table())
@@ -200,7 +198,7 @@ def test_latency_breakdown_averages_the_traces_around_each_percentile() -> None:
 
 
 def test_html_report_warns_of_lost_acknowledged_writes(report: Report) -> None:
-    report.repeats = [{"packed": replace(throughput(1.0), verification=Verification(lost=1)).results()}]
+    report.repeats = [{"batched": replace(throughput(1.0), verification=Verification(lost=1)).results()}]
     assert "Acknowledged writes were lost" in render_page(report, [])
 
 
@@ -220,7 +218,7 @@ def test_lost_writes_in_one_workload_fail_the_whole_section(report: Report) -> N
 
 def test_open_loop_knee_is_the_load_with_the_best_throughput_to_latency_ratio(report: Report) -> None:
     found = report.figures()
-    assert (found["offered.knee"].values[0], found["offered.saturation"].values[0]) == (5e4, 7e4)
+    assert (found["open-loop.knee"].values[0], found["open-loop.saturation"].values[0]) == (5e4, 7e4)
 
 
 def test_replay_rate_is_derived_from_the_slope_of_recovery_time(report: Report) -> None:
@@ -231,16 +229,16 @@ def test_ratios_are_derived_from_the_measured_values(report: Report) -> None:
     report.repeats = [everything(1.0)]
     found = {name: series.median for name, series in report.figures().items()}
     expected = {
-        "peers.batches_of_120.etcd.ours": 3.0,
+        "peers.batches_of_120.etcd.rayraft_ratio": 3.0,
         "peers.best_of_etcd": 3.0,
-        "single.of_pipe": 0.8,
-        "callers.rate": 9_000,
+        "pipelined.of_replicated_write": 0.8,
+        "threads.rate": 9_000,
         "reads.linearizable.of_puts": 5.0,
         "imports.import.of_ray": 0.1,
         "imports.help.of_ray": 0.7,
     }
     assert {name: found[name] for name in expected} == pytest.approx(expected)
-    assert found["nodes.5.per_byte"] == pytest.approx(6 * 5 / (9 * 3))
+    assert found["group-size.5.per_byte"] == pytest.approx(6 * 5 / (9 * 3))
 
 
 def test_table_names_the_comparison_system_that_is_not_installed() -> None:
@@ -266,8 +264,8 @@ def test_table_has_a_footnote_for_each_baseline_term_that_it_uses(report: Report
 
 
 def test_tables_show_a_rate_once_and_use_standard_terms(report: Report) -> None:
-    assert text(report.sections["packed"].table()).count(str(report.sections["packed"].rows[0].cells["ops/s"])) == 1
-    assert ["ops/s" in row.cells for row in report.sections["workload"].rows[-2:]] == [True, False]
+    assert text(report.sections["batched"].table()).count(str(report.sections["batched"].rows[0].cells["ops/s"])) == 1
+    assert ["ops/s" in row.cells for row in report.sections["ycsb"].rows[-2:]] == [True, False]
     assert not [name for name, results in report.sections.items() if re.search(r"\bpipe\b", text(results.table()))]
 
 
@@ -275,20 +273,21 @@ def test_compared_systems_get_identical_load_except_in_peak_throughput_scenarios
     shapes = peer_shapes(Plan())
     assert set(shapes["batches of 120"].values()) == {LoadShape(8, 120)}
     assert shapes["best batch"]["rayraft"] == LoadShape(8, 2000)
-    assert len(set(shapes["1000 singly"].values())) == 1
+    assert len(set(shapes["pipelined 1000"].values())) == 1
 
 
-def test_latency_breakdown_table_shows_readable_span_labels_but_keeps_its_metric_names() -> None:
-    results = everything(1.0)["anatomy"]
+def test_latency_breakdown_has_the_same_span_names_in_its_table_metrics_and_json() -> None:
+    results = everything(1.0)["breakdown"]
     names = [row.name.strip() for row in results.rows]
     assert names[1 : len(STEPS) + 1] == [note.partition(":")[0] for note in results.notes] == [*SPAN_LABELS.values()]
     assert "follower, in parallel: fsync" in names
-    assert {f"alone.p50.{span}" for span in STEPS} <= {metric.name for metric in results.figures()}
-    assert [*results.as_json()["alone"]["p50"]["steps"]] == [*STEPS]
+    spans = [label.replace(" ", "_") for label in SPAN_LABELS.values()]
+    assert {f"sequential.p50.{span}" for span in spans} <= {metric.name for metric in results.figures()}
+    assert [*results.as_json()["sequential"]["p50"]["steps"]] == spans
 
 
 def test_the_breakdown_plot_shows_span_labels(monkeypatch: pytest.MonkeyPatch) -> None:
     figures: list[Any] = []
     monkeypatch.setattr("rayraft.bench.report.plots.figure_to_png", figures.append)
-    draw_breakdown(everything(1.0)["anatomy"])
+    draw_breakdown(everything(1.0)["breakdown"])
     assert [label.get_text() for label in figures[0].legends[0].get_texts()] == [*SPAN_LABELS.values()]

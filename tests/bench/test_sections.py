@@ -48,7 +48,7 @@ def test_memory_growth_is_measured_over_the_second_half_of_the_run() -> None:
 
 
 def test_failover_results_show_downtime_and_lost_writes() -> None:
-    assert named(FAILOVER)["without_service.p50"] == pytest.approx(0.2)
+    assert named(FAILOVER)["downtime.p50"] == pytest.approx(0.2)
     shown = text(FAILOVER.table())
     assert "200 ms" in shown
     assert "100 300 200" in shown
@@ -57,22 +57,24 @@ def test_failover_results_show_downtime_and_lost_writes() -> None:
 
 def test_report_marks_sections_with_lost_writes_as_broken() -> None:
     lost = GAPS.results(Verification(keys=10, lost=1))
-    assert not Report({}, {}, [{"kills": FAILOVER, "memory": memory_of(1, 2)}]).broken
-    assert Report({}, {}, [{"kills": FAILOVER}, {"kills": lost, "memory": memory_of(1, 2)}]).broken == ["kills"]
+    assert not Report({}, {}, [{"failover": FAILOVER, "memory": memory_of(1, 2)}]).broken
+    assert Report({}, {}, [{"failover": FAILOVER}, {"failover": lost, "memory": memory_of(1, 2)}]).broken == [
+        "failover"
+    ]
 
 
 def test_json_report_contains_settings_repeats_and_metric_summaries(tmp_path: Path) -> None:
     report = Report(
         {"cores": 2},
         plan_settings_as_json(Plan(workloads=(WORKLOADS["B"], PUT_ONLY_WORKLOAD))),
-        [{"kills": FAILOVER}, {"kills": FailoverTimes([0.4] * 2, [1.0] * 2, 500).results(Verification())}],
+        [{"failover": FAILOVER}, {"failover": FailoverTimes([0.4] * 2, [1.0] * 2, 500).results(Verification())}],
     )
     report.save(tmp_path / "new" / "bench.json")
     found = json.loads((tmp_path / "new" / "bench.json").read_text())
     assert found["settings"]["workloads"] == ["B", "put"]
     assert found["settings"]["settings"]["fsync"] is True
-    assert found["repeats"][0]["kills"]["without_service"] == [0.1, 0.3, 0.2]
-    p50 = found["figures"]["kills.without_service.p50"]
+    assert found["repeats"][0]["failover"]["downtime"] == [0.1, 0.3, 0.2]
+    p50 = found["figures"]["failover.downtime.p50"]
     assert (p50["values"], p50["median"], p50["min"], p50["max"]) == ([0.2, 0.4], pytest.approx(0.3), 0.2, 0.4)
     assert (p50["unit"], p50["more_is_better"]) == ("s", False)
 
@@ -117,15 +119,15 @@ def test_report_keeps_finished_sections_after_an_error_or_interrupt(
     def fails(plan: Plan, stage: ProgressDisplay) -> Results:
         raise error
 
-    monkeypatch.setitem(SECTIONS, "kills", lambda plan, stage: FAILOVER)
+    monkeypatch.setitem(SECTIONS, "failover", lambda plan, stage: FAILOVER)
     monkeypatch.setitem(SECTIONS, "memory", fails)
     report = Report.of(Plan())
     with pytest.raises(type(error)):
-        run_sections(Plan(), ["kills", "memory"], Console(file=io.StringIO()), report=report)
-    assert report.sections == {"kills": FAILOVER}
+        run_sections(Plan(), ["failover", "memory"], Console(file=io.StringIO()), report=report)
+    assert report.sections == {"failover": FAILOVER}
     assert report.ended_early.startswith(f"in section memory: {type(error).__name__}")
     assert not report.ended_early.endswith(": ")
-    assert report.as_json()["figures"]["kills.without_service.p50"]["median"] == pytest.approx(0.2)
+    assert report.as_json()["figures"]["failover.downtime.p50"]["median"] == pytest.approx(0.2)
 
 
 def test_restart_ratio_is_the_median_of_per_kill_ratios_of_node_to_plain_actor_restart() -> None:
@@ -145,7 +147,7 @@ def test_report_warns_of_high_cpu_steal(monkeypatch: pytest.MonkeyPatch, stolen:
         suite, "cpu_ticks", iter([CpuTicks(0, 7_000, 9_000), CpuTicks(0, 7_000 + stolen, 10_000)]).__next__
     )
     printed = io.StringIO()
-    report = run_sections(Plan(), {"kills": lambda plan, stage: FAILOVER}, Console(file=printed, width=200))
+    report = run_sections(Plan(), {"failover": lambda plan, stage: FAILOVER}, Console(file=printed, width=200))
     assert report.as_json()["surroundings"]["steal"] == pytest.approx(stolen / 1000)
     assert printed.getvalue().count("CPU steal") == warns
     assert any("machine was 30%" in warning for warning in report.warnings()) == warns
@@ -154,17 +156,17 @@ def test_report_warns_of_high_cpu_steal(monkeypatch: pytest.MonkeyPatch, stolen:
 def test_benchmark_runs_without_kernel_cpu_statistics(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     report = Report.of(Plan())
     monkeypatch.setattr("rayraft.lab.cpu.Path", lambda _: tmp_path / "hidden")
-    run_sections(Plan(), {"kills": lambda plan, stage: FAILOVER}, Console(file=io.StringIO()), report=report)
-    assert report.sections == {"kills": FAILOVER}
+    run_sections(Plan(), {"failover": lambda plan, stage: FAILOVER}, Console(file=io.StringIO()), report=report)
+    assert report.sections == {"failover": FAILOVER}
     assert not report.steal_warning
 
 
 def test_plan_validation_names_the_section_that_has_too_few_records() -> None:
     check_plan(Plan(records=64), SECTIONS)
     with pytest.raises(BadConfiguration, match="section threads: 64 writers need at least 64 records, not 50"):
-        check_plan(Plan(records=50), ["packed", "callers"])
+        check_plan(Plan(records=50), ["batched", "threads"])
     with pytest.raises(BadConfiguration, match="section batched: 8 writers"):
-        check_plan(Plan(records=1), ["packed"])
+        check_plan(Plan(records=1), ["batched"])
     check_plan(Plan(records=1), ["peers"])  # which has as many of its own as it needs
     assert Plan(records=5).put_many_size == 1
 

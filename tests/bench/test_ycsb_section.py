@@ -14,7 +14,7 @@ from rayraft.bench.load.definition import ClientStyle
 from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.report.results import Results
-from rayraft.bench.sections.workloads import check_workloads, prepare_runs, workload
+from rayraft.bench.sections.workloads import check_workloads, prepare_runs, ycsb
 from rayraft.errors import BadConfiguration
 from tests.bench.support import Call, Store
 
@@ -46,7 +46,7 @@ def store(monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
 
 
 def run(file: Path) -> Results:
-    return workload(Plan.from_options(workload=[file]), ProgressDisplay(Console(quiet=True)))
+    return ycsb(Plan.from_options(workload=[file]), ProgressDisplay(Console(quiet=True)))
 
 
 def test_workload_file_runs_every_operation_type(file: Path, store: Store) -> None:

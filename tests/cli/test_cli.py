@@ -17,7 +17,6 @@ from typer.testing import CliRunner
 
 import rayraft
 from rayraft import cli
-from rayraft.bench.aliases import section_label
 from rayraft.bench.plan import Plan
 from rayraft.bench.report.report import Report
 from rayraft.bench.sections.index import SECTIONS
@@ -102,7 +101,7 @@ def test_bench_help_lists_the_main_options_and_sections_and_help_all_the_rest() 
         return {line.removeprefix("│").split()[0] for line in shown.splitlines() if line[1:4].strip()}
 
     options = {each.opts[0] for each in all_commands().commands["bench"].params if not each.hidden}
-    sections = {*map(section_label, SECTIONS)}
+    sections = {*SECTIONS}
     assert options | sections <= listed("--help-all")
     short = listed("--help")
     assert (len(short & options - {"--help-all"}), len(short & sections)) == (13, 11)
@@ -111,7 +110,7 @@ def test_bench_help_lists_the_main_options_and_sections_and_help_all_the_rest() 
 
 def test_the_help_of_the_bench_describes_each_section() -> None:
     lines = [line.split() for line in invoke("bench", "--help-all").output.splitlines()]
-    for section in map(section_label, SECTIONS):
+    for section in SECTIONS:
         assert any(words[:1] == [section] and len(words) > 2 for words in lines), section
 
 
@@ -129,7 +128,7 @@ def test_cluster_commands_have_an_address_option(command: str) -> None:
         (["demo", "--workload", "Z"], "'Z' is not one of"),
         (["demo", "--seconds", "0"], "greater than or equal to"),
         (["bench", "--value-size", "8"], "greater than or equal to"),
-        (["bench", "--only", "packed,speed"], "unknown section speed: choose from sequential, reads, open-loop"),
+        (["bench", "--only", "batched,speed"], "unknown section speed: choose from sequential, reads, open-loop"),
         (["bench", "--only", ""], "no section"),
         (["bench", "--workload", "A,Z"], "unknown workload 'Z': choose from A, B, C, D"),
         (["bench", "--no-such-option"], "No such option"),
@@ -295,7 +294,7 @@ def test_bench_validates_outputs_and_options_before_measuring(
     result = invoke("bench", "--json", str(tmp_path / "file" / "a.json"))
     assert result.exit_code == 2
     assert "cannot write the report to" in " ".join(result.output.split())
-    result = invoke("bench", "--only", "callers", "--records", "10")
+    result = invoke("bench", "--only", "threads", "--records", "10")
     assert result.exit_code == 2
     assert "section threads: 64 writers need at least 64 records, not 10" in " ".join(result.output.split())
     monkeypatch.setattr("rayraft.bench.outputs.find_spec", lambda name: None)
@@ -308,20 +307,20 @@ def test_bench_saves_a_partial_report_if_the_run_fails(
     tmp_path: Path, no_ray: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def run(plan: Plan, names: list[str], console: object, repeats: int, report: Report, **_: object) -> None:
-        report.add(0, "kills", kills(0.1, 0.1))
+        report.add(0, "failover", kills(0.1, 0.1))
         report.ended_early = "in section memory: NoQuorum: nobody leads"
         raise NoQuorum("nobody leads")
 
     monkeypatch.setattr("rayraft.cli.lab.bench.run_sections", run)
     monkeypatch.setattr("rayraft.cli.lab.bench.bench_session", lambda address: contextlib.nullcontext(Console()))
     file = tmp_path / "new" / "bench.json"
-    result = invoke("bench", "--only", "kills,memory", "--json", str(file))
+    result = invoke("bench", "--only", "failover,memory", "--json", str(file))
     assert result.exit_code != 0
     assert "nobody leads" in result.output
-    assert json.loads(file.read_text())["figures"]["kills.without_service.p50"]["median"] == pytest.approx(0.1)
+    assert json.loads(file.read_text())["figures"]["failover.downtime.p50"]["median"] == pytest.approx(0.1)
 
     monkeypatch.setattr(Report, "save", lambda self, path: (_ for _ in ()).throw(OSError("no room")))
-    result = invoke("bench", "--only", "kills,memory", "--json", str(file))
+    result = invoke("bench", "--only", "failover,memory", "--json", str(file))
     assert "the report could not be written either: no room" in " ".join(result.output.split())
     assert "nobody leads" in result.output
 
@@ -330,7 +329,7 @@ def test_bench_saves_a_partial_report_if_the_run_fails(
 def test_bench_runs_the_selected_section_and_writes_a_json_report(tmp_path: Path) -> None:
     file = tmp_path / "bench.json"
     sizes = ["--nodes", "1", "--records", "100", "--seconds", "1", "--clients", "1", "--workload", "f"]
-    result = invoke("bench", "--only", "workload", *sizes, "--no-fsync", "--json", str(file))
+    result = invoke("bench", "--only", "ycsb", *sizes, "--no-fsync", "--json", str(file))
     assert result.exit_code == 0, result.output
     assert "fsync OFF" in result.output
 
@@ -338,8 +337,8 @@ def test_bench_runs_the_selected_section_and_writes_a_json_report(tmp_path: Path
     assert found["settings"]["settings"]["fsync"] is False
     assert found["surroundings"]["rayraft"] == rayraft.__version__
     [measured] = found["repeats"]
-    assert list(measured) == ["workload"]
-    row = measured["workload"]["rows"]["F"]
+    assert list(measured) == ["ycsb"]
+    row = measured["ycsb"]["rows"]["F"]
     assert set(row["latency"]) == {"read", "read-modify-write"}
     assert row["verification"]["lost"] == 0
     assert row["commands"] > 0

@@ -59,12 +59,12 @@ def check_cluster_report(directory: Path) -> None:
     assert "downtime" in page
     assert "--kills 1" in saved["surroundings"]["command"]
     [sections] = saved["repeats"]
-    assert [*sections] == ["sequential", "processes", "kills"]
-    sequential, kills = sections["sequential"], sections["kills"]
+    assert [*sections] == ["sequential", "processes", "failover"]
+    sequential, kills = sections["sequential"], sections["failover"]
     assert sequential["commit"]["count"] == 40
     ratio = sequential["commit"]["p50"] / sequential["relay"]["p50"]
     assert saved["figures"]["sequential.of_relay.p50"]["values"] == [pytest.approx(ratio)]
-    assert len(kills["without_service"]) == 1
+    assert len(kills["downtime"]) == 1
     assert kills["commands"] > 0 == kills["verification"]["lost"]
 
 
@@ -82,9 +82,9 @@ def check_curve(directory: Path) -> None:
 def check_saved_run(file: Path) -> None:
     saved = load(file)
     assert saved["settings"]["settings"]["fsync"] is False
-    assert saved["figures"]["packed.pipe"]["median"] > 0
+    assert saved["figures"]["batched.replicated_write"]["median"] > 0
     [sections] = saved["repeats"]
-    assert [*sections] == ["packed", "single"]
-    assert sections["packed"]["batch"] == 20
+    assert [*sections] == ["batched", "pipelined"]
+    assert sections["batched"]["batch"] == 20
     for measured in sections.values():
         assert measured["commands"] > 0 == measured["verification"]["lost"]

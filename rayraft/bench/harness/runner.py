@@ -26,7 +26,7 @@ SEQUENTIAL_ROUND_SECONDS: Final = 0.3
 class Scenario:
     """One load, with its shape for each system that runs it."""
 
-    key: str  # appears in metric names and in the JSON, and must not change
+    key: str  # appears in metric names and in the JSON
     title: str  # CSV rows and histogram file names omit a part in parentheses
     shapes: Mapping[str, LoadShape]  # by system, with rayraft first
     baseline: str = ""  # the key of the same scenario with one caller, if the table compares them

@@ -7,7 +7,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeAlias
 
-from rayraft.bench.aliases import section_label
 from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.report.results import Results
@@ -20,7 +19,7 @@ SectionFunction: TypeAlias = Callable[[Plan, ProgressDisplay], Results]
 class Section:
     """A measurement, with the options that it applies and what it needs in order to run."""
 
-    measure: Callable[..., Any]  # its name is the JSON key, and its docstring's first line is the help
+    measure: Callable[..., Any]  # it names the section, and its docstring's first line is the help
     reads: str  # the options that it reads, separated by spaces
     # The values of nodes, fsync or links, whatever the user gives. None means that it measures both settings.
     fixed: Mapping[str, Any] = field(default_factory=dict)
@@ -33,7 +32,7 @@ class Section:
 
     @property
     def key(self) -> str:
-        return self.measure.__name__
+        return self.measure.__name__.replace("_", "-")
 
     @property
     def options(self) -> set[str]:
@@ -42,7 +41,7 @@ class Section:
 
     def check(self, plan: Plan) -> None:
         """Raise BadConfiguration if the section cannot run here, or would have more writers than records."""
-        name = f"section {section_label(self.key)}"
+        name = f"section {self.key}"
         if self.needs_linux and sys.platform != "linux":
             raise BadConfiguration(f"{name} needs Linux, not {sys.platform}: choose other sections")
         needed = max(self.writers(plan), plan.in_flight if "in_flight" in self.options else 1)

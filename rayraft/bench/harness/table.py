@@ -35,7 +35,7 @@ ROUNDS_FOOTNOTE: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """The metrics that a section reports, and the templates of their names. A released name must not change."""
+    """The metrics that a section reports, and the templates of their names."""
 
     figure_name: str = "{scenario}.{system}.{figure}"
     ratio_name: str = "{scenario}.over_{system}.{figure}"  # may also contain {ours}
@@ -116,8 +116,7 @@ class Table:
         row = Row(f"  {self._label(*systems)}", {column: cells[column] for column in self.columns if column in cells})
         if FAILED not in cells:
             return row
-        exported = [row, Row(f"{row.name}, failed", {SHAPE: cells[FAILED]})] if SHAPE in self.columns else []
-        return Row(row.name, {**row.cells, FAILED: cells[FAILED]}, exported)
+        return Row(row.name, {**row.cells, FAILED: cells[FAILED]})
 
     def _label(self, *systems: str) -> str:
         return " / ".join(self.labels.get(system, system) for system in systems)

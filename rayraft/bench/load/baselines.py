@@ -4,7 +4,7 @@
 - A *relay* goes from the driver to an actor, on to a second actor, and back. Neither actor does any work.
 - A *replicated write* has no consensus. A leader actor sends the payload to follower actors and writes it concurrently.
   Each actor syncs it to its own RocksDB, and the leader replies once a majority has it. There is no ordering, term or
-  log, and nothing is decoded or applied. Its JSON key is "pipe".
+  log, and nothing is decoded or applied.
 
 rayraft's links are faster than Ray remote calls, so rayraft can beat a baseline.
 """

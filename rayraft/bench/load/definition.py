@@ -29,11 +29,11 @@ class ClientStyle(enum.Enum):
     CLOSED = "closed loop"  # each thread waits for a reply before its next call
     AWAITED = "awaited"  # a closed loop with coroutines in one event loop instead of threads
     PIPELINED = "pipelined"  # one thread keeps many calls in flight; the client batches them
-    PACKED = "packed"  # the caller batches many commands into one call; each has its own result
+    BATCHED = "batched"  # the caller batches many commands into one call; each has its own result
     MANY = "many"  # one atomic command with many puts and one result, like a transaction in other stores
 
 
-BATCHED_STYLES: Final = (ClientStyle.PACKED, ClientStyle.MANY)
+BATCHED_STYLES: Final = (ClientStyle.BATCHED, ClientStyle.MANY)
 
 
 @dataclass(frozen=True, slots=True)

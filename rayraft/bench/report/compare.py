@@ -25,13 +25,12 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
-from rayraft.bench.aliases import section_label
 from rayraft.bench.report.differences import find_differences
 from rayraft.bench.report.host import host_warnings
 from rayraft.bench.report.metrics import Series
 from rayraft.bench.report.results import as_html, as_text, merge_warnings
-from rayraft.bench.report.wording import metric_label
 from rayraft.errors import BadConfiguration
+from rayraft.formats.bench_results import with_current_names
 from rayraft.util.console import make_table, wrap_name
 
 SIGNIFICANCE_LEVEL: Final = 0.05
@@ -55,7 +54,7 @@ class SavedRun:
 
     @classmethod
     def read(cls, source: SavedRunSource, name: str) -> SavedRun:
-        """Load a result or a `rayraft bench --json` file. Raises BadConfiguration for anything else."""
+        """Load a result or a `rayraft bench --json` file of any version. Raises BadConfiguration for all else."""
         name = name if isinstance(source, Mapping) else str(source)
         try:
             # A result goes through JSON too, so that its tuples and paths equal those in a file.
@@ -63,6 +62,7 @@ class SavedRun:
                 content = json.loads(json.dumps(dict(source), default=str))
             else:
                 content = json.loads(Path(source).expanduser().read_text())
+            content = with_current_names(content)
             return replace(msgspec.convert(content, cls), path=name, content=content)
         except (OSError, UnicodeError) as error:
             raise BadConfiguration(f"cannot read {name}: {error}") from error
@@ -74,7 +74,7 @@ class SavedRun:
         repeats = self.content.get("repeats", ())
         for name in dict.fromkeys(name for repeat in repeats for name in repeat):
             for warning in merge_warnings(repeat.get(name, {}).get("warnings", ()) for repeat in repeats):
-                yield f"{section_label(name)}: {warning}"
+                yield f"{name}: {warning}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,15 +119,13 @@ class Comparison:
         messages = []
         for run in (self.before, self.after):
             if run.broken:
-                messages.append(
-                    f"{run.path}: acknowledged writes were lost in {', '.join(map(section_label, run.broken))}"
-                )
+                messages.append(f"{run.path}: acknowledged writes were lost in {', '.join(run.broken)}")
             if run.ended_early:
                 messages.append(f"{run.path}: the run ended early {run.ended_early}")
             messages += [f"{run.path}: {warning}" for warning in (*host_warnings(run.surroundings), *run.warnings())]
         for run, other in ((self.before, self.after), (self.after, self.before)):
             if missing := sorted({name.partition(".")[0] for name in run.figures.keys() - other.figures.keys()}):
-                sections = ", ".join(map(section_label, missing))
+                sections = ", ".join(missing)
                 messages.append(f"some metrics of these sections are only in {run.path}: {sections}")
         return messages
 
@@ -143,7 +141,7 @@ class Comparison:
             color = colors.get(change.verdict, "dim")
             shown = [str(series) for series in (change.before, change.after)]
             figures = (f"{change.relative:+.1%}" if change.before.median else "-", f"{change.p:.3f}")
-            label = wrap_name(metric_label(change.name), width - NUMBER_COLUMNS_WIDTH)
+            label = wrap_name(change.name, width - NUMBER_COLUMNS_WIDTH)
             output.add_row(label, *shown, *figures, f"[{color}]{change.verdict}[/]")
         return output
 

@@ -10,8 +10,6 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from rayraft.bench.aliases import section_label
-
 NOT_RECORDED: Final = "not recorded"
 RESULT_KEYS: Final = ("format", "figures", "repeats", "broken", "ended_early")
 EXCLUDED_KEYS: Final = {
@@ -44,7 +42,7 @@ def find_differences(before: Mapping[str, Any], after: Mapping[str, Any]) -> lis
     one, other = _sections(before), _sections(after)
     for name in filter(other.__contains__, one):
         for line in dict.fromkeys(_compare("", one[name], other[name])):
-            sections.setdefault(line, []).append(section_label(name))
+            sections.setdefault(line, []).append(name)
     return [*lines, *(f"{line} (in {', '.join(names)})" for line, names in sections.items())]
 
 

@@ -16,7 +16,6 @@ from rayraft.errors import BadConfiguration
 
 Repeats: TypeAlias = Sequence[Mapping[str, Results]]
 CSV_COLUMNS: Final = ("section", "repeat", "row", "column", "metric", "value", "unit", "samples")
-RELEASED_COLUMNS: Final = {"puts / replicated write": "puts / pipe"}  # by the header that tables show
 MAX_NANOSECONDS: Final = 24 * 3600 * 10**9
 SIGNIFICANT_DIGITS: Final = 3
 
@@ -24,7 +23,7 @@ SIGNIFICANT_DIGITS: Final = 3
 def write_csv(repeats: Repeats, path: Path) -> None:
     """Write one line for each number in the tables of each repeat. A value with too few samples is empty.
 
-    If a group was disturbed, a last column says so on each line of its section. Other runs keep the released columns.
+    If a group was disturbed, a last column says so on each line of its section.
     """
     is_disturbed = any(results.disturbance for repeat in repeats for results in repeat.values())
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -43,7 +42,7 @@ def _metrics(results: Results) -> Iterator[tuple[str, str, Metric]]:
     for label, row in results.labeled_rows():
         for column, cell in row.cells.items():
             if isinstance(cell, Metric):
-                yield label, RELEASED_COLUMNS.get(column, column), cell
+                yield label, column, cell
     yield from (("", "", metric) for metric in results.hidden)
 
 

@@ -13,16 +13,16 @@ from pathlib import Path
 from string import Template
 from typing import Any, Final
 
-from rayraft.bench.aliases import section_label, split_size
 from rayraft.bench.load import baselines
 from rayraft.bench.report.metrics import Series
 from rayraft.bench.report.overview import median_sizes, overview_results, trends
 from rayraft.bench.report.plots import OVERVIEW_PLOT, Plot, plot_report
 from rayraft.bench.report.report import Report, without_options
 from rayraft.bench.report.results import Results, Row, as_html, merge_warnings
-from rayraft.bench.report.wording import counted, metric_label
+from rayraft.bench.report.wording import counted
+from rayraft.bench.section_keys import split_size
 
-LEAD_PLOTS: Final = ("curve", "offered")  # without a table of sizes, one of these or else the first plot is on top
+LEAD_PLOTS: Final = ("curve", "open-loop")  # without a table of sizes, one of these or else the first plot is on top
 GENERATOR_WARNING: Final = "was the bottleneck"  # part of each warning about a load generator
 GENERATOR_ADVICE: Final = (
     "the benchmark's own callers could not send more at some loads, so the group may be faster than those rows say. To "
@@ -34,20 +34,20 @@ MAX_HIGHLIGHTS: Final = 4  # not counting the lines that describe the setup
 # Highlights in order of priority. Each entry lists alternatives; the first whose metrics were all measured is used.
 HIGHLIGHT_TEMPLATES: Final[Sequence[Sequence[str]]] = (
     ("Median latency is {sequential.commit.p50} for a put and {sequential.read.p50} for a linearizable read.",
-     "Median put latency is {anatomy.alone.p50}."),
-    ("Put throughput is {single.rate} ops/s pipelined from one thread and {packed.rate} ops/s in batches.",
-     "Pipelined puts from one thread reach {single.rate} ops/s.",
-     "Batched puts reach {packed.rate} ops/s."),
+     "Median put latency is {breakdown.sequential.p50}."),
+    ("Put throughput is {pipelined.rate} ops/s pipelined from one thread and {batched.rate} ops/s in batches.",
+     "Pipelined puts from one thread reach {pipelined.rate} ops/s.",
+     "Batched puts reach {batched.rate} ops/s."),
     ("Callers in separate processes reach {peers.processes.rayraft.rate} puts/s, compared with "
      "{peers.processes.etcd.rate} on etcd. Coroutines that share a handle reach {peers.callers.rayraft.rate}, compared "
      "with {peers.callers.etcd.rate}.",
      "Coroutines that share a handle reach {peers.callers.rayraft.rate} puts/s, compared with "
      "{peers.callers.etcd.rate} on etcd.",
      "Closed-loop coroutines reach {coroutines.rate} puts/s.",
-     "Closed-loop threads reach {callers.rate} puts/s."),
-    ("Median downtime after the leader is killed is {kills.without_service.p50}.",),
-    ("Linearizable multi-key reads reach {reads.linearizable.packed} keys/s.",),
-    ("Latency stays low up to {offered.knee} ops/s.",),
+     "Closed-loop threads reach {threads.rate} puts/s."),
+    ("Median downtime after the leader is killed is {failover.downtime.p50}.",),
+    ("Linearizable multi-key reads reach {reads.linearizable.batched} keys/s.",),
+    ("Latency stays low up to {open-loop.knee} ops/s.",),
     ("Acquiring and releasing a lock takes {coordination.lock.p50}, and a change reaches its watcher in "
     "{coordination.change.p50}.",),
     ("A restarted node replays {recovery.replay} commands per second.",),
@@ -58,22 +58,25 @@ HIGHLIGHT_TEMPLATES: Final[Sequence[Sequence[str]]] = (
 # The comparison table. Each row maps a peer or baseline to the metric that holds rayraft's ratio to it.
 COMPARISON_METRICS: Final[Mapping[str, Mapping[str, str]]] = {
     "put latency, p50": {
-        "etcd": "peers.sequential.etcd.ours_p50",
+        "etcd": "peers.sequential.etcd.rayraft_ratio_p50",
         "relay": "sequential.of_relay.p50",
-        "replicated write": "sequential.of_pipe.p50",
+        "replicated write": "sequential.of_replicated_write.p50",
     },
-    "read latency, p50": {"etcd": "peers.sequential_reads.etcd.ours_p50", "call": "sequential.read_of_call.p50"},
-    "put throughput, separate processes": {"etcd": "peers.processes.etcd.ours"},
-    "put throughput, coroutines sharing a handle": {"etcd": "peers.callers.etcd.ours"},
-    "put throughput, threads sharing a handle": {"etcd": "peers.threads.etcd.ours"},
+    "read latency, p50": {
+        "etcd": "peers.sequential_reads.etcd.rayraft_ratio_p50",
+        "call": "sequential.read_of_call.p50",
+    },
+    "put throughput, separate processes": {"etcd": "peers.processes.etcd.rayraft_ratio"},
+    "put throughput, coroutines sharing a handle": {"etcd": "peers.callers.etcd.rayraft_ratio"},
+    "put throughput, threads sharing a handle": {"etcd": "peers.threads.etcd.rayraft_ratio"},
     "put throughput, 1,000 in flight on one handle": {
-        "etcd": "peers.1000_singly.etcd.ours",
-        "PySyncObj": "peers.1000_singly.PySyncObj.ours",
+        "etcd": "peers.pipelined_1000.etcd.rayraft_ratio",
+        "PySyncObj": "peers.pipelined_1000.PySyncObj.rayraft_ratio",
     },
-    "put throughput, pipelined": {"replicated write": "single.of_pipe"},
+    "put throughput, pipelined": {"replicated write": "pipelined.of_replicated_write"},
     "put throughput, batched on one handle": {
-        "etcd": "peers.best_batch.etcd.ours",
-        "replicated write": "packed.of_pipe",
+        "etcd": "peers.best_batch.etcd.rayraft_ratio",
+        "replicated write": "batched.of_replicated_write",
     },
     "workflow step latency, p50": {"DBOS": "workflows.of_dbos.step_p50"},
     "workflow throughput": {"DBOS": "workflows.of_dbos.rate"},
@@ -181,7 +184,7 @@ def _section_command(report: Report, section: str) -> str:
     section, nodes = split_size(section)
     if nodes:
         words = [*without_options(words, "--nodes"), "--nodes", str(nodes)]
-    return shlex.join([*(word for word in words if word != "--memory"), "--only", section_label(section)])
+    return shlex.join([*(word for word in words if word != "--memory"), "--only", section])
 
 
 def _options_in_use(report: Report) -> dict[str, Any]:
@@ -204,7 +207,7 @@ def _render_ranges(report: Report) -> str:
 
 def _section_heading(name: str) -> str:
     section, nodes = split_size(name)
-    return section_label(section) + (f", {counted(nodes, 'node')}" if nodes else "")
+    return section + (f", {counted(nodes, 'node')}" if nodes else "")
 
 
 def _render_overview(report: Report, drawn: Iterable[Plot]) -> str:
@@ -224,7 +227,7 @@ def _render_warnings(report: Report) -> Iterator[str]:
     for line in report.warnings():
         if GENERATOR_WARNING not in line:
             yield f'<p style="color: #c62828; font-weight: bold">{escape(line)}</p>'
-    limited = [section_label(name) for name in report.sections if _generator_warnings(report, name)]
+    limited = [name for name in report.sections if _generator_warnings(report, name)]
     if limited:
         yield f"<p><b>In {escape(', '.join(limited))}</b>, {escape(GENERATOR_ADVICE)}</p>"
 
@@ -256,6 +259,6 @@ def _copyable_metrics(report: Report, name: str, command: str) -> str:
     """Return one line of HTML per metric for easy copying, with its range, the versions and the command used."""
     host = report.surroundings
     origin = f"rayraft {host['rayraft']}, commit {host['commit']}, Ray {host['ray']}, {host['cores']} cores: {command}"
-    own = {metric_label(key): series for key, series in report.figures().items() if key.startswith(f"{name}.")}
+    own = {key: series for key, series in report.figures().items() if key.startswith(f"{name}.")}
     lines = "".join(f"<code>{escape(f'{figure}: {series} ({origin})')}</code>" for figure, series in own.items())
     return f'<details class="copy"><summary>Metrics to copy ({len(own)})</summary>{lines}</details>'

@@ -8,12 +8,12 @@ from itertools import pairwise
 from statistics import median
 from typing import Any, Final, TypeAlias
 
-from rayraft.bench.aliases import split_size
 from rayraft.bench.report.exports import Repeats
 from rayraft.bench.report.metrics import Metric, Series, Unit
 from rayraft.bench.report.results import Results, Row
 from rayraft.bench.report.sizes import LOWER_BOUND_MARK, sizes_results
-from rayraft.bench.report.wording import counted, metric_label
+from rayraft.bench.report.wording import counted
+from rayraft.bench.section_keys import split_size
 
 Size: TypeAlias = Mapping[str, Any]
 MEASURED_KEYS: Final = ("p50", "p99", "peak", "quorum_round_trip", "sync")
@@ -77,7 +77,7 @@ def _main_figures_by_size(figures: Mapping[str, Series]) -> Results:
         if len(columns[section]) < max(1, MAX_COLUMNS // len(sections)):
             columns[section].add(figure)
         if figure in columns[section]:
-            label = metric_label(f"{section}.{figure}")
+            label = f"{section}.{figure}"
             cells[nodes][label] = Metric("", series.median, series.unit, series.more_is_better)
     rows = [Row(counted(nodes, "node"), own) for nodes, own in cells.items()] if any(cells.values()) else []
     return Results("Main figures by group size", rows, first_header="size")

@@ -8,7 +8,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import cycle
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeGuard
 
-from rayraft.bench.aliases import section_label, split_size
 from rayraft.bench.report.curve_plot import draw_curves, draw_offered
 from rayraft.bench.report.metrics import Metric, Unit
 from rayraft.bench.report.overview import median_sizes
@@ -16,6 +15,7 @@ from rayraft.bench.report.report import Report
 from rayraft.bench.report.results import Results, Row
 from rayraft.bench.report.sizes_plot import draw_sizes
 from rayraft.bench.report.wording import counted
+from rayraft.bench.section_keys import split_size
 from rayraft.client.trace import SPAN_LABELS, STEPS
 from rayraft.lab.plot_style import (
     COLORS,
@@ -63,16 +63,16 @@ def plot_report(report: Report) -> Iterator[Plot]:
         results = report.results(name)
         section, nodes = split_size(name)
         size = f", {counted(nodes, 'node')}" if nodes else ""
-        label = (name if last.is_user_method else section_label(section)) + size
+        label = section + size
         if last.is_user_method:
             section = ""
-        if section in ("curve", "offered"):
+        if section in ("curve", "open-loop"):
             repeats = [one[name].as_json() for one in report.repeats if name in one]
             nodes = results.groups[0].voters if results.groups else nodes or report.settings["nodes"]
             yield Plot(
                 name, results.title, draw_curves(repeats) if section == "curve" else draw_offered(repeats, nodes)
             )
-        elif section == "anatomy":
+        elif section == "breakdown":
             yield Plot(
                 name, "Sequential put latency by span, averaged around each percentile.", draw_breakdown(results, size)
             )
@@ -187,15 +187,15 @@ def _draw_bars(axes: Axes, unit: Unit, rows: Sequence[tuple[str, Row]], columns:
 # --- latency breakdown ------------------------------------------------------------------------------------------------
 
 
-def draw_breakdown(anatomy: Results, title_suffix: str = "") -> bytes:
+def draw_breakdown(breakdown: Results, title_suffix: str = "") -> bytes:
     """Return a PNG of the leader and follower spans of sequential puts, next to untraced and etcd totals."""
     drawing = new_figure(10, 5.2, f"Put latency breakdown{title_suffix}")
-    spans_of_one_caller = anatomy.rows[1].cells
+    spans_of_one_caller = breakdown.rows[1].cells
     percentiles = {name: cell for name, cell in spans_of_one_caller.items() if name in ("p50", "p99")}
     for (axes,), percentile in zip(drawing.subplots(len(percentiles), 1, squeeze=False), percentiles, strict=True):
         count = getattr(percentiles[percentile], "samples", None)
         durations: dict[str, float] = {}
-        for row in anatomy.rows:  # the rows for sequential puts come first
+        for row in breakdown.rows:  # the rows for sequential puts come first
             if isinstance(cell := row.cells.get(percentile), Metric) and not math.isnan(cell.value):
                 durations.setdefault(row.name.strip(), cell.value)
         leader = {span: durations[SPAN_LABELS[span]] for span in STEPS}

@@ -14,7 +14,6 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
-from rayraft.bench.aliases import section_label
 from rayraft.bench.plan import Plan
 from rayraft.bench.report.compare import Comparison, compare
 from rayraft.bench.report.exports import write_csv, write_histogram_logs
@@ -24,12 +23,12 @@ from rayraft.bench.report.metrics import Series
 from rayraft.bench.report.overview import overview_results
 from rayraft.bench.report.paths import disturbances
 from rayraft.bench.report.results import TEXT_WIDTH, Results, as_text, merge_warnings
-from rayraft.bench.report.wording import counted, metric_label
+from rayraft.bench.report.wording import counted
 from rayraft.lab.environment import describe_environment
 from rayraft.ray.machines.storage_checks import file_system
 from rayraft.util.console import format_size, make_table, wrap_name
 
-JSON_FORMAT_VERSION: Final = 2  # JSON format version
+JSON_FORMAT_VERSION: Final = 3  # `rayraft.formats.bench_results` converts earlier ones
 VERSION_KEYS: Final = ("rayraft", "ray", "rocksdict", "python", "etcd")
 NUMBER_COLUMNS_WIDTH: Final = 48  # in the table of medians
 
@@ -53,9 +52,8 @@ class Report:
     def rows(self) -> list[dict[str, Any]]:
         """Return one row per metric with its median over the repeats, suitable for ``pandas.DataFrame``.
 
-        ``section`` and ``figure`` are the names in saved files, which never change, so some differ from the printed
-        ones: ``group-size`` is ``nodes``, for example. A row has a ``warning`` if its group lost a node or changed its
-        leader during the measurement.
+        ``section`` and ``figure`` are the two parts of a metric's name, such as ``failover`` and ``downtime.p50``. A
+        row has a ``warning`` if its group lost a node or changed its leader during the measurement.
         """
         return [
             {
@@ -139,8 +137,7 @@ class Report:
     def complaint(self) -> str:
         """The error message for a run that lost or corrupted a write, or returned a stale read."""
         return (
-            f"acknowledged writes were lost or reads were stale in {', '.join(map(section_label, self.broken))}: "
-            "this is a bug in rayraft"
+            f"acknowledged writes were lost or reads were stale in {', '.join(self.broken)}: this is a bug in rayraft"
         )
 
     def groups(self, section: str) -> list[GroupDescription]:
@@ -161,7 +158,7 @@ class Report:
         yield from host_warnings(self.surroundings)
         for name in self.sections:
             repeats = [one.warnings for one in self._section_results_per_repeat(name)]
-            yield from (f"{section_label(name)}: {warning}" for warning in merge_warnings(repeats))
+            yield from (f"{name}: {warning}" for warning in merge_warnings(repeats))
 
     def figures(self) -> dict[str, Series]:
         """Return all metrics, keyed by ``section.name``, with their values in each repeat."""
@@ -237,7 +234,7 @@ class Report:
         sections: dict[str, dict[str, None]] = {}
         for name in self.sections:
             for line in filter(None, map(describe, self.groups(name))):
-                sections.setdefault(line, {})[section_label(name)] = None
+                sections.setdefault(line, {})[name] = None
         return [
             line if len(names) == len(self.sections) else f"{line} (in {', '.join(names)})"
             for line, names in sections.items()
@@ -253,7 +250,7 @@ class Report:
         output.columns[0].no_wrap = True
         for name, series in self.figures().items():
             ends = (series.unit.display(end(series.values)) for end in (min, max))
-            label = wrap_name(metric_label(name), width - NUMBER_COLUMNS_WIDTH)
+            label = wrap_name(name, width - NUMBER_COLUMNS_WIDTH)
             output.add_row(escape(label), series.formatted_median, *ends, series.sample_note.removeprefix("n="))
         return output
 
@@ -267,7 +264,6 @@ def plan_settings_as_json(plan: Plan) -> dict[str, Any]:
     return {
         **settings,
         "workloads": [str(one) if isinstance(one, Path) else one.name for one in plan.workloads],
-        "peers_alone": True,  # kept for JSON compatibility
         "data_dir": disks["data_dir"],
         "file_system": file_system(directory.resolve())[0],
     }

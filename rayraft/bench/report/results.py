@@ -33,11 +33,6 @@ class Row(NamedTuple):
 
     name: str
     cells: CellsByColumn = {}  # noqa: RUF012 (nobody changes it)
-    # If set, these rows take its place in CSV files and histogram file names, which keep their released labels.
-    exported: Sequence[Row] = ()
-
-    def exported_as(self, name: str) -> Row:
-        return self._replace(exported=[Row(name, self.cells)])
 
     @property
     def percentiles(self) -> list[Metric]:
@@ -84,7 +79,7 @@ class Results:
     def labeled_rows(self) -> Iterator[tuple[str, Row]]:
         """Yield each row to export, with a name that includes its heading if it is indented under one."""
         heading = ""
-        for row in (row for shown in self.rows for row in shown.exported or [shown]):
+        for row in self.rows:
             if row.name.startswith(" "):
                 yield f"{heading}: {row.name.strip()}", row
             else:

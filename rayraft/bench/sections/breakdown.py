@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from statistics import fmean
-from typing import Final
+from typing import Any, Final
 
 from rayraft.bench.harness.runner import alternate
 from rayraft.bench.load.definition import ClientStyle
@@ -25,6 +25,7 @@ from rayraft.machine.wire.spans import FOLLOWER_SPANS
 QUANTILE_RANGES: Final = {"p50": (0.4, 0.6), "p99": (0.98, 1.0)}
 MAX_WARM_UP_SECONDS: Final = 1.0  # unless the plan sets the warm-up
 INTERLEAVED_BLOCKS: Final = 10  # alternating blocks of traced and untraced puts per round
+SPAN_NAMES: Final = {span: label.replace(" ", "_") for span, label in SPAN_LABELS.items()}  # in metrics and the JSON
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +42,13 @@ class SpanBreakdown:
 
     def metric(self, name: str, seconds: float) -> Metric:
         return replace(duration_metric(name, seconds), samples=self.samples)
+
+    def as_json(self) -> dict[str, Any]:
+        return {
+            "steps": {SPAN_NAMES[span]: seconds for span, seconds in self.steps.items()},
+            "follower": {SPAN_NAMES[span]: seconds for span, seconds in self.follower.items()},
+            "samples": self.samples,
+        }
 
 
 def span_breakdowns(traces: Sequence[Trace]) -> dict[str, SpanBreakdown]:
@@ -60,14 +68,14 @@ def span_breakdowns(traces: Sequence[Trace]) -> dict[str, SpanBreakdown]:
     return breakdowns
 
 
-def anatomy(plan: Plan, stage: ProgressDisplay) -> Results:
+def breakdown(plan: Plan, stage: ProgressDisplay) -> Results:
     """Put latency, broken down by span."""
     size, value, rounds = plan.put_value_bytes, bytes(plan.put_value_bytes), plan.turns
     alone = list[Trace]()
     peer_names = ["etcd"] if plan.settings.fsync else []
     with plan.shared_group(stage) as target, start_peers(target.handle, plan, stage, *peer_names) as peers:
         traced = target.handle.options(trace=alone.append)
-        calls = [partial(handle.put, "anatomy", value) for handle in (traced, target.handle)]
+        calls = [partial(handle.put, "breakdown", value) for handle in (traced, target.handle)]
         warmup = plan.warmup or min(MAX_WARM_UP_SECONDS, plan.seconds / rounds)
         replace(target, warmup=warmup).warm_up(target.put_only_load(ClientStyle.CLOSED, 1, operations=1))
         sides = {"rayraft": lambda: measure_interleaved(calls, plan.sequential // rounds, INTERLEAVED_BLOCKS)[1]}
@@ -82,7 +90,7 @@ def anatomy(plan: Plan, stage: ProgressDisplay) -> Results:
     plain, theirs = measured["rayraft"], measured.get("etcd")
     why = peers.left_out.get("etcd", "it always runs with fsync")
     etcd, left_out = (Latency.pooled(theirs), "") if theirs else (None, why)
-    breakdowns = {"alone": span_breakdowns(alone), "busy": span_breakdowns(busy)}
+    breakdowns = {"sequential": span_breakdowns(alone), "busy": span_breakdowns(busy)}
     return breakdown_results(size, plan.callers, breakdowns, Latency.pooled(plain), etcd, left_out, intact)
 
 
@@ -104,7 +112,7 @@ def breakdown_results(
         for span in STEPS:
             cells: dict[str, Metric | str] = {}
             for percentile, cut in cuts.items():
-                cells[percentile] = cut.metric(f"{name}.{percentile}.{span}", cut.steps[span])
+                cells[percentile] = cut.metric(f"{name}.{percentile}.{SPAN_NAMES[span]}", cut.steps[span])
                 cells[f"share of {percentile}"] = fraction_metric(cut.steps[span] / cut.total)
             rows.append(Row(f"  {SPAN_LABELS[span]}", cells))
         rows.append(Row("  total", {at: cut.metric(f"{name}.{at}", cut.total) for at, cut in cuts.items()}))
@@ -116,7 +124,8 @@ def breakdown_results(
     else:
         rows.append(Row(f"etcd was not measured: {left_out}"))
     rows.append(Row("rayraft, untraced", untraced.compact_cells("untraced")))
-    details = dict(value_size=size, callers=callers, **breakdowns, untraced=untraced, etcd=etcd, left_out=left_out)
+    raw = {name: {at: cut.as_json() for at, cut in cuts.items()} for name, cuts in breakdowns.items()}
+    details = dict(value_size=size, callers=callers, **raw, untraced=untraced, etcd=etcd, left_out=left_out)
     notes = [f"{SPAN_LABELS[span]}: {what}" for span, what in STEPS.items()]
     return Results(f"Put latency breakdown, {size}-byte values", rows, notes, details=details, intact=intact)
 
@@ -130,7 +139,7 @@ def _trace_under_load(plan: Plan, target: GroupUnderTest, value: bytes) -> list[
     def put() -> None:
         end = clock() + plan.seconds
         while clock() < end or not traces:
-            traced.put("anatomy", value)
+            traced.put("breakdown", value)
 
     run_with_action(target.handle, load, target.verifier, put)
     return traces

@@ -41,7 +41,7 @@ def _format_samples(times: Sequence[float]) -> str:
 class FailoverTimes:
     """Failover times in seconds, one per leader kill."""
 
-    without_service: list[float] = field(default_factory=list)
+    downtime: list[float] = field(default_factory=list)
     node_back: list[float] = field(default_factory=list)
     commands: int = 0
     # Throughput (ops/s) and events around the last kill, timed in seconds since that kill.
@@ -52,7 +52,7 @@ class FailoverTimes:
     def results(self, verification: Verification) -> Results:
         rows = []
         for name, times, figure, longest in (
-            ("downtime", self.without_service, "without_service.p50", "without_service.max"),
+            ("downtime", self.downtime, "downtime.p50", "downtime.max"),
             ("recovery of the killed node", self.node_back, "node_back.p50", ""),
             ("restart of a bare Ray actor", self.actor_back, "actor_back.p50", ""),
         ):
@@ -64,11 +64,11 @@ class FailoverTimes:
             rows.append(Row("killed node / bare actor", {"p50": latency_ratio("node_back.of_actor", ratio)}))
         lost = f"acknowledged writes lost: {verification.lost + verification.damaged} of {self.commands:,}"
         details = {**asdict(self), "verification": verification}
-        title = f"Leader failover (n={len(self.without_service)})"
+        title = f"Leader failover (n={len(self.downtime)})"
         return Results(title, rows, (lost,), details=details, intact=verification.intact)
 
 
-def kills(plan: Plan, stage: ProgressDisplay) -> Results:
+def failover(plan: Plan, stage: ProgressDisplay) -> Results:
     """Downtime after the leader's process is killed.
 
     One client writes continuously in a closed loop. After each kill, a bare Ray actor restarts under the same load.
@@ -90,7 +90,7 @@ def kills(plan: Plan, stage: ProgressDisplay) -> Results:
                 wait_until_caught_up(cluster)
                 result, kill = run_with_action(target.handle, load, target.verifier, kill_and_compare, after=0.5)
                 timeline, end = result.recorder.completion_times, kill.killed_at + DOWNTIME_WINDOW_SECONDS
-                failovers.without_service.append(
+                failovers.downtime.append(
                     _downtime(timeline.edges(), kill.killed_at, result.started_at + result.seconds)
                 )
                 failovers.commands += result.command_count
@@ -201,7 +201,7 @@ def recovery(plan: Plan, stage: ProgressDisplay) -> Results:
         for part in plan.recovery_parts:
             more = max(1, round(part * plan.recovery_commands) - written)
             batch = plan.adjust("batch", min(plan.batch, more), "a batch cannot exceed the commands between two kills")
-            load = target.put_only_load(ClientStyle.PACKED, plan.in_flight, batch, operations=more, turn=len(points))
+            load = target.put_only_load(ClientStyle.BATCHED, plan.in_flight, batch, operations=more, turn=len(points))
             target.run(f"Writing {more:,} more commands", load)
             written += more
             with stage.phase("Killing a node and waiting for it to recover"):

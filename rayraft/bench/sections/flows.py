@@ -84,20 +84,20 @@ def measure_workflows(coord: Handle, kv: Handle, value: bytes, kills: int, stage
         for number in stage.track("Killing workflow workers", range(kills))
     ]
     begin = clock()
-    again = _resume_run(coord, LONG_RUN_STEPS + 1)[-1] - begin
+    resume = _resume_run(coord, LONG_RUN_STEPS + 1)[-1] - begin
     with stage.phase("Killing the whole worker pool"):
         restarts = [_measure_pool_restart(coord, number) for number in range(min(kills, WORKER_POOL_RESTARTS))]
     with stage.phase(f"Starting {SLEEPING_RUNS:,} sleeping runs"):
         threads, entries = _measure_sleeping_runs(coord)
     return [
-        *workflow_rows(steps, puts, gaps, again, restarts),
+        *workflow_rows(steps, puts, gaps, resume, restarts),
         Row(f"{SLEEPING_RUNS:,} sleeping runs: threads", {"value": count_metric(threads)}),
         Row(f"{SLEEPING_RUNS:,} sleeping runs: log entries in {QUIET_SECONDS:g} s", {"value": count_metric(entries)}),
     ]
 
 
 def workflow_rows(
-    steps: list[Latency], puts: list[Latency], gaps: list[float], again: float, restarts: list[float]
+    steps: list[Latency], puts: list[Latency], gaps: list[float], resume: float, restarts: list[float]
 ) -> list[Row]:
     """Return the rows for step and put latency, worker failover, and resuming a long run."""
     ratio = latency_ratio("step_of_put.p50", median_ratio((one.p50 for one in steps), (one.p50 for one in puts)))
@@ -107,7 +107,7 @@ def workflow_rows(
         Row("workflow step / put", {"p50": ratio}),
         Row("workflow failover to a running worker", dead),
         Row("workflow failover to a newly started worker", {"p50": median_metric("step_after_restart", restarts)}),
-        Row(f"resuming a {LONG_RUN_STEPS:,}-step run", {"value": duration_metric("again", again)}),
+        Row(f"resuming a {LONG_RUN_STEPS:,}-step run", {"value": duration_metric("resume", resume)}),
     ]
 
 

@@ -7,16 +7,16 @@ from typing import Final
 from rayraft.bench.harness.section import Section, SectionFunction
 from rayraft.bench.peers.processes import PEER_CLUSTER_SIZE
 from rayraft.bench.sections.archive.section import archive
-from rayraft.bench.sections.breakdown import anatomy
+from rayraft.bench.sections.breakdown import breakdown
 from rayraft.bench.sections.coordination import coordination
 from rayraft.bench.sections.curve import curve
 from rayraft.bench.sections.disk.section import disk
-from rayraft.bench.sections.failures import kills, recovery, snapshots
+from rayraft.bench.sections.failures import failover, recovery, snapshots
 from rayraft.bench.sections.gateway import gateway
 from rayraft.bench.sections.imports import imports
-from rayraft.bench.sections.latency import offered, reads, sequential
+from rayraft.bench.sections.latency import open_loop, reads, sequential
 from rayraft.bench.sections.locality import locality
-from rayraft.bench.sections.memory import idle, memory, writes
+from rayraft.bench.sections.memory import idle, memory, write_amplification
 from rayraft.bench.sections.network import network
 from rayraft.bench.sections.peer_comparison import peers
 from rayraft.bench.sections.processes import processes
@@ -27,13 +27,13 @@ from rayraft.bench.sections.programs.large_calls import large_calls
 from rayraft.bench.sections.programs.queue import queue
 from rayraft.bench.sections.programs.slow_disk import SLOW_DISK_WRITERS, slow_disk
 from rayraft.bench.sections.programs.workers import workers
-from rayraft.bench.sections.sharding import reshard, shards
+from rayraft.bench.sections.sharding import reshard, sharding
 from rayraft.bench.sections.steady_state import steady_state
-from rayraft.bench.sections.throughput import callers, coroutines, links, nodes, packed, single, sizes
+from rayraft.bench.sections.throughput import batched, coroutines, group_size, links, pipelined, threads, value_size
 from rayraft.bench.sections.tls import tls
 from rayraft.bench.sections.user_methods import method_section
 from rayraft.bench.sections.workflows import workflows
-from rayraft.bench.sections.workloads import workload
+from rayraft.bench.sections.workloads import ycsb
 
 USER_METHODS: Final = "user methods"  # stands for the benchmark of any method of the user's object
 
@@ -46,27 +46,27 @@ SECTIONS_BY_TOPIC: Final[dict[str, tuple[Section, ...]]] = {
     "Latency": (
         Section(sequential, f"{_TIMED} commands", overridden_by={"seconds": "commands"}),
         Section(reads, f"{_TIMED} commands outstanding batch in_flight"),
-        Section(offered, f"{_TIMED} rate offered outstanding", overridden_by={"offered": "rate"}),
-        Section(anatomy, f"{_TIMED} commands callers etcd", writers=lambda plan: plan.callers),
+        Section(open_loop, f"{_TIMED} rate offered outstanding", overridden_by={"offered": "rate"}),
+        Section(breakdown, f"{_TIMED} commands callers etcd", writers=lambda plan: plan.callers),
     ),
     "Throughput": (
-        Section(single, f"{_TIMED} outstanding"),
-        Section(packed, f"{_TIMED} batch in_flight"),
+        Section(pipelined, f"{_TIMED} outstanding"),
+        Section(batched, f"{_TIMED} batch in_flight"),
         Section(
-            callers,
+            threads,
             f"{_TIMED} callers clients",
             overridden_by={"callers": "clients"},
             writers=lambda plan: plan.threads,
         ),
         Section(coroutines, f"{_TIMED} callers", writers=lambda plan: plan.callers),
         Section(processes, f"{_TIMED} processes outstanding"),
-        Section(sizes, f"{_GROUP} records seed seconds warmup value_sizes batch in_flight"),
-        Section(workload, f"{_TIMED} workload properties clients outstanding rate", overridden_by={"clients": "rate"}),
+        Section(value_size, f"{_GROUP} records seed seconds warmup value_sizes batch in_flight"),
+        Section(ycsb, f"{_TIMED} workload properties clients outstanding rate", overridden_by={"clients": "rate"}),
     ),
     "Scaling": (
         Section(curve, f"{_TIMED} rate etcd outstanding"),
-        Section(nodes, f"{_TIMED} group_sizes batch in_flight", overridden_by={"nodes": "group_sizes"}),
-        Section(shards, f"{_TIMED} shards"),
+        Section(group_size, f"{_TIMED} group_sizes batch in_flight", overridden_by={"nodes": "group_sizes"}),
+        Section(sharding, f"{_TIMED} shards"),
         Section(reshard, f"{_TIMED} shards snapshot_keys"),
     ),
     "Comparisons with etcd": (
@@ -103,7 +103,7 @@ SECTIONS_BY_TOPIC: Final[dict[str, tuple[Section, ...]]] = {
         Section(durable, f"{_GROUP} seconds warmup"),
     ),
     "Failures and recovery": (
-        Section(kills, f"{_STORE} kills", kills_nodes=True),
+        Section(failover, f"{_STORE} kills", kills_nodes=True),
         Section(recovery, f"{_STORE} recovery_commands batch in_flight", kills_nodes=True),
         Section(snapshots, f"{_GROUP} value_size seed seconds snapshot_keys"),
         Section(archive, f"{_TIMED} archive archive_gb archive_records commands batch in_flight", kills_nodes=True),
@@ -116,7 +116,7 @@ SECTIONS_BY_TOPIC: Final[dict[str, tuple[Section, ...]]] = {
         Section(links, f"{_TIMED} callers", fixed={"links": None}),
         Section(tls, f"{_TIMED} commands batch in_flight", fixed={"links": True}, is_local=True),
         Section(memory, f"{_STORE} memory_commands batch in_flight", needs_linux=True),
-        Section(writes, f"{_TIMED} outstanding batch in_flight", needs_linux=True),
+        Section(write_amplification, f"{_TIMED} outstanding batch in_flight", needs_linux=True),
         Section(idle, f"{_GROUP} seconds shards", needs_linux=True),
         Section(imports, _GROUP),
     ),

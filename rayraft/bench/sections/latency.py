@@ -38,10 +38,10 @@ def sequential(plan: Plan, stage: ProgressDisplay) -> Results:
         baselines.relay_baseline() as relay,
         baselines.actor_call_baseline() as call,
         baselines.synced_writer(directory) as write,
-        baselines.replicated_write_baseline(directory, plan.nodes, threads=1, fsync=plan.settings.fsync) as pipe,
+        baselines.replicated_write_baseline(directory, plan.nodes, threads=1, fsync=plan.settings.fsync) as replicated,
     ):
         store = _VerifiedCalls(target)
-        calls = [store.put, store.get, *(partial(each, value) for each in (relay, call, write, pipe.put))]
+        calls = [store.put, store.get, *(partial(each, value) for each in (relay, call, write, replicated.put))]
         seconds = plan.seconds if "seconds" in plan.given and "commands" not in plan.given else None
         count = INTERLEAVED_BLOCKS * CALLS_PER_TIMED_BLOCK if seconds else plan.sequential
         with stage.phase("Sequential calls, interleaved with baselines", seconds or count) as phase:
@@ -81,25 +81,23 @@ class _VerifiedCalls:
 
 def sequential_results(value_size: int, latencies: Sequence[Latency]) -> Results:
     """Build the results table from the put and read latencies and the I/O baselines measured without rayraft."""
-    put, read, relay, call, write, pipe = latencies
+    put, read, relay, call, write, replicated = latencies
     rows = [
         Row(f"put, {value_size} bytes", put.table_cells("commit")),
         Row("linearizable read", read.table_cells("read")),
         Row("baseline: relay, driver → actor → actor", relay.table_cells("relay")),
         Row("baseline: call, driver → actor", call.table_cells("call")),
         Row("baseline: synced RocksDB write", write.table_cells("synced_write")),
-        Row("baseline: replicated write", pipe.table_cells("pipe")).exported_as(
-            "baseline: pipe, calls and synced writes"
-        ),
+        Row("baseline: replicated write", replicated.table_cells("replicated_write")),
         Row(
             "put / relay",
             {**put.ratios_to(relay, "of_relay"), "p99": latency_ratio("of_relay.p99", put.p99 / relay.p99)},
         ),
         Row("put / (relay + synced write)", {"p50": latency_ratio("of_sum.p50", put.p50 / (relay.p50 + write.p50))}),
-        Row("put / replicated write", put.ratios_to(pipe, "of_pipe")).exported_as("put / pipe"),
+        Row("put / replicated write", put.ratios_to(replicated, "of_replicated_write")),
         Row("read / call", read.ratios_to(call, "read_of_call")),
     ]
-    names = ("commit", "read", "relay", "call", "synced_write", "pipe")
+    names = ("commit", "read", "relay", "call", "synced_write", "replicated_write")
     details = {"value_size": value_size, **dict(zip(names, latencies, strict=True))}
     notes = (
         baselines.BASELINE_FOOTNOTE,
@@ -113,7 +111,7 @@ def sequential_results(value_size: int, latencies: Sequence[Latency]) -> Results
 # --- open loop --------------------------------------------------------------------------------------------------------
 
 
-def offered(plan: Plan, stage: ProgressDisplay) -> Results:
+def open_loop(plan: Plan, stage: ProgressDisplay) -> Results:
     """Open-loop latency at increasing load, up to saturation."""
     size, each = plan.put_value_bytes, plan.seconds / 2
     with plan.preloaded_group(stage) as target:
@@ -170,8 +168,8 @@ class ReadModeResult:
 
     name: str
     one: Latency
-    single: float
-    packed: float
+    pipelined: float
+    batched: float
     stale: int  # values older than an acknowledged write
 
 
@@ -190,7 +188,7 @@ def reads(plan: Plan, stage: ProgressDisplay) -> Results:
                 [partial(plain, bytes(size)), *gets], count, INTERLEAVED_BLOCKS, phase, plan.warmup
             )
         puts = target.run(
-            "Batched puts", target.put_only_load(ClientStyle.PACKED, plan.in_flight, plan.batch, seconds=each)
+            "Batched puts", target.put_only_load(ClientStyle.BATCHED, plan.in_flight, plan.batch, seconds=each)
         ).rate
         with stage.phase("Plain calls with large replies"):
             answered = baselines.large_reply_throughput(batch * (size + len(key_name(0))), plan.in_flight, each) * batch
@@ -199,10 +197,10 @@ def reads(plan: Plan, stage: ProgressDisplay) -> Results:
             GET_ONLY_WORKLOAD, target.records, ClientStyle.PIPELINED, plan.outstanding, seconds=each, seed=plan.seed
         )
         for one, (name, reader) in zip(ones, readers.items(), strict=True):
-            single = reader.run(f"{name} reads", load)
+            pipelined = reader.run(f"{name} reads", load)
             with stage.phase(f"{name} reads, {batch:,} keys per query"):
-                packed, stale = _measure_multi_key_reads(reader, batch, plan.in_flight, each)
-            kinds.append(ReadModeResult(name, one, single.rate, packed, stale + single.recorder.stale_reads))
+                batched, stale = _measure_multi_key_reads(reader, batch, plan.in_flight, each)
+            kinds.append(ReadModeResult(name, one, pipelined.rate, batched, stale + pipelined.recorder.stale_reads))
     return read_mode_results(size, batch, call, puts, answered, kinds)
 
 
@@ -210,17 +208,17 @@ def read_mode_results(
     size: int, batch: int, call: Latency, puts: float, answers: float, kinds: Sequence[ReadModeResult]
 ) -> Results:
     """Build the results, with plain calls, batched puts and calls with equally large replies for reference."""
-    packed = f"{batch} keys per query"
-    ends: dict[str, Metric | str] = {"p50 / call": "", "pipelined": "", packed: rate_metric("", answers)}
+    column = f"{batch} keys per query"
+    ends: dict[str, Metric | str] = {"p50 / call": "", "pipelined": "", column: rate_metric("", answers)}
     rows = [Row("baseline: call", {**call.compact_cells("call"), **ends})]
-    rows.append(Row("batched puts", {packed: rate_metric("", puts)}))
+    rows.append(Row("batched puts", {column: rate_metric("", puts)}))
     for kind in kinds:
         cells: dict[str, Metric | str] = {
             "p50 / call": latency_ratio(f"{kind.name}.of_call.p50", kind.one.p50 / call.p50),
-            "pipelined": rate_metric(f"{kind.name}.single", kind.single),
-            packed: rate_metric(f"{kind.name}.packed", kind.packed),
-            "/ puts": throughput_ratio(f"{kind.name}.of_puts", kind.packed / puts),
-            "/ calls": throughput_ratio(f"{kind.name}.of_answers", kind.packed / answers),
+            "pipelined": rate_metric(f"{kind.name}.pipelined", kind.pipelined),
+            column: rate_metric(f"{kind.name}.batched", kind.batched),
+            "/ puts": throughput_ratio(f"{kind.name}.of_puts", kind.batched / puts),
+            "/ calls": throughput_ratio(f"{kind.name}.of_calls", kind.batched / answers),
         }
         rows.append(Row(kind.name, {**kind.one.compact_cells(kind.name), **cells}))
     notes = (

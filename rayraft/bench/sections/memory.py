@@ -32,7 +32,6 @@ from rayraft.util.procfs import read_stat
 USAGE_SAMPLE_COUNT: Final = 8
 WAIT_UNTIL_IDLE_SECONDS: Final = 20.0  # new groups first compare their states, and become idle a few seconds later
 MIN_IDLE_SECONDS: Final = 30.0  # long enough to include periodic work
-CLIENT_STYLE_LABELS: Final = {"sequential": "sequential", "single": "pipelined", "packed": "batched"}  # by JSON key
 ACTOR_PROCESS_TITLES: Final = ("ray::Host", "ray::Node", "ray::Supervisor")  # process titles of the actors
 
 
@@ -61,7 +60,7 @@ def memory(plan: Plan, stage: ProgressDisplay) -> Results:
     with plan.preloaded_group(stage) as target:
         samples = [ResourceUsageSample.collect(target.handle, 0)]
         for number in range(1, USAGE_SAMPLE_COUNT + 1):
-            load = target.put_only_load(ClientStyle.PACKED, plan.in_flight, batch, operations=each, turn=number)
+            load = target.put_only_load(ClientStyle.BATCHED, plan.in_flight, batch, operations=each, turn=number)
             target.run(f"Writing {each:,} commands ({number} of {USAGE_SAMPLE_COUNT})", load)
             wait_until_caught_up(target.handle.cluster)
             samples.append(ResourceUsageSample.collect(target.handle, number * each))
@@ -89,7 +88,7 @@ def memory_results(value_size: int, batch: int, samples: Sequence[ResourceUsageS
 # --- write amplification ----------------------------------------------------------------------------------------------
 
 
-def writes(plan: Plan, stage: ProgressDisplay) -> Results:
+def write_amplification(plan: Plan, stage: ProgressDisplay) -> Results:
     """Write amplification: disk bytes per put on each node.
 
     The kernel's per-process counter covers everything that reaches the disk: log, tables, compaction and snapshots.
@@ -98,14 +97,14 @@ def writes(plan: Plan, stage: ProgressDisplay) -> Results:
     with plan.preloaded_group(stage) as target:
         for shape, style, width in (
             ("sequential", ClientStyle.CLOSED, 1),
-            ("single", ClientStyle.PIPELINED, plan.outstanding),
-            ("packed", ClientStyle.PACKED, plan.in_flight),
+            ("pipelined", ClientStyle.PIPELINED, plan.outstanding),
+            ("batched", ClientStyle.BATCHED, plan.in_flight),
         ):
             load = target.put_only_load(style, width, plan.batch, seconds=plan.seconds / 2)
             target.warm_up(load)
             wait_until_caught_up(target.handle.cluster)
             before = _bytes_written(target.handle)
-            result = replace(target, warmup=0).run(f"Bytes written: {CLIENT_STYLE_LABELS[shape]} puts", load)
+            result = replace(target, warmup=0).run(f"Bytes written: {shape} puts", load)
             wait_until_caught_up(target.handle.cluster)
             after = _bytes_written(target.handle)
             each = [
@@ -118,7 +117,7 @@ def writes(plan: Plan, stage: ProgressDisplay) -> Results:
                 "ops/s": rate_metric("", result.rate),
                 "bytes/put": count_metric(mean),
             }
-            rows.append(Row(CLIENT_STYLE_LABELS[shape], {**cells, "amplification": amplification}))
+            rows.append(Row(shape, {**cells, "amplification": amplification}))
             records.append({"shape": shape, "commands": result.command_count, "rate": result.rate, "node_bytes": mean,
                           "amplification": amplification.value})  # fmt: skip
         intact = target.verify().intact

@@ -21,11 +21,11 @@ from rayraft.bench.report.results import Results, Row
 from rayraft.bench.session import node_reports
 
 # Unlike in a transaction, each put is a separate command with its own result.
-SEPARATE_COMMANDS: Final = "rayraft, by commands"
+SEPARATE_COMMANDS: Final = "rayraft by command"
 PROCESSES_SCENARIO: Final = "processes"
 TABLE: Final = Table(
-    ratio_name="{scenario}.{system}.ours_{figure}",
-    rate_ratio_name="{scenario}.{system}.ours",
+    ratio_name="{scenario}.{system}.rayraft_ratio_{figure}",
+    rate_ratio_name="{scenario}.{system}.rayraft_ratio",
     columns=(SHAPE, RATE, SPREAD, *LATENCY_FIELDS),
     without_ratio=[SEPARATE_COMMANDS],
     interleave_ratios=True,
@@ -62,8 +62,8 @@ def scenarios(plan: Plan) -> list[Scenario]:
         Scenario("sequential", "sequential puts", dict.fromkeys(everyone, LoadShape(1))),
         Scenario(batches, f"{batches} (one handle)", same_batch),
         Scenario("best batch", "batches, sizes as shown (one handle)", best_batch),
-        Scenario("1000 singly", "pipelined, 1,000 in flight (one handle)", dict.fromkeys(everyone, LoadShape(1000))),
-        Scenario("best singly", "pipelined, depths as shown (one handle)", best_depth),
+        Scenario("pipelined 1000", "pipelined, 1,000 in flight (one handle)", dict.fromkeys(everyone, LoadShape(1000))),
+        Scenario("best pipelined", "pipelined, depths as shown (one handle)", best_depth),
         Scenario("callers", "closed loop, coroutines (one handle)", coroutines),
         Scenario("threads", "closed loop, threads (one handle)", threads),
         Scenario("sequential reads", "sequential reads", dict.fromkeys(both, LoadShape(1, reads=True))),
@@ -78,7 +78,7 @@ def peers(plan: Plan, stage: ProgressDisplay) -> Results:
         start_peers(target.handle, plan, stage, ETCD, PYSYNCOBJ, records=target.records) as others,
     ):
         ours, rounds, intact = GroupLoads(target), Rounds(), True
-        systems, separate = others.led_by(ours.system()), ours.system(SEPARATE_COMMANDS, ClientStyle.PACKED)
+        systems, separate = others.led_by(ours.system()), ours.system(SEPARATE_COMMANDS, ClientStyle.BATCHED)
         for scenario in scenarios(plan):
             if scenario.key == PROCESSES_SCENARIO:
                 measured, intact = _run_in_processes(plan, stage, target, others, scenario)

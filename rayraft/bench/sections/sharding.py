@@ -51,7 +51,7 @@ class ScalingPoint:
     keys_per_call: int = KEYS_PER_CALL
 
 
-def shards(plan: Plan, stage: ProgressDisplay) -> Results:
+def sharding(plan: Plan, stage: ProgressDisplay) -> Results:
     """A sharded store on 3, 6, 12 or more machines."""
     available = machines_of(ray.nodes(), MACHINE_LABEL)
     machines = [machine.name for machine in available]

@@ -49,7 +49,7 @@ class ThroughputResult:
     errors: dict[str, int]
     stale_reads: int
     verification: Verification
-    pipe: float | None = None  # ops/s of the replicated write baseline, with calls of the same size
+    replicated_write: float | None = None  # ops/s of that baseline, with calls of the same size
     offered: float | None = None  # ops/s of an open loop
     late: int = 0  # open loop: operations sent behind schedule, or never
 
@@ -71,7 +71,7 @@ class ThroughputResult:
             ClientStyle.CLOSED.value: f"{self.width} threads, closed loop",
             ClientStyle.AWAITED.value: f"{self.width} coroutines, closed loop",
             ClientStyle.PIPELINED.value: f"one client, {self.width} calls in flight",
-            ClientStyle.PACKED.value: f"batches of {self.batch}, {self.width} in flight",
+            ClientStyle.BATCHED.value: f"batches of {self.batch}, {self.width} in flight",
         }[self.style]
 
     @property
@@ -80,32 +80,32 @@ class ThroughputResult:
 
     def results(self) -> Results:
         total = {"ops/s": rate_metric("rate", self.rate)}
-        exported = [Row("all operations", total), *self._rows_by_type()]
-        rows = [Row("put", {**total, **self.put_latency.table_cells("update")}, exported), *self._problem_rows()]
+        rows = [Row("put", {**total, **self.put_latency.table_cells("update")}), *self._problem_rows()]
         notes = [
             f"acknowledged writes lost: {self.lost_write_count}",
             f"history linearizable: {self.verification.history}",
         ]
-        if self.pipe is not None:
-            baseline, ratio = rate_metric("pipe", self.pipe), throughput_ratio("of_pipe", self.rate / self.pipe)
-            rows.append(Row("baseline: replicated write", {"ops/s": baseline}).exported_as("baseline: pipe"))
-            rows.append(Row("put / replicated write", {"ops/s": ratio}).exported_as("puts / pipe"))
+        if self.replicated_write is not None:
+            baseline = rate_metric("replicated_write", self.replicated_write)
+            ratio = throughput_ratio("of_replicated_write", self.rate / self.replicated_write)
+            rows.append(Row("baseline: replicated write", {"ops/s": baseline}))
+            rows.append(Row("put / replicated write", {"ops/s": ratio}))
             notes += [baselines.BASELINE_FOOTNOTE, f"{baselines.REPLICATED_WRITE_FOOTNOTE} (same call size)"]
         title = f"Put throughput, {self.value_size}-byte values: {self.client_description}"
         return Results(title, rows, notes, details=asdict(self), intact=self.data_intact)
 
     def operation_rows(self, prefix: str) -> Iterator[Row]:
         """Yield the rows below a workload's total: one per operation type, then one per error type."""
-        for row in self._rows_by_type(prefix, "  "):
+        for row in self._rows_by_type(prefix):
             latencies = {column: cell for column, cell in row.cells.items() if column != "ops/s"}
-            yield row if len(self.latency) > 1 else Row(row.name, latencies, [row])  # a lone rate repeats the total
+            yield row if len(self.latency) > 1 else Row(row.name, latencies)  # a lone rate repeats the total
         yield from self._problem_rows("  ")
 
-    def _rows_by_type(self, prefix: str = "", indent: str = "") -> Iterator[Row]:
+    def _rows_by_type(self, prefix: str) -> Iterator[Row]:
         for kind, latency in self.latency.items():
             label = "put" if self.workload == PUT_ONLY_WORKLOAD.name else kind  # metric names keep "update"
             rate = rate_metric("", latency.count / self.seconds)
-            yield Row(indent + label, {"ops/s": rate, **latency.table_cells(prefix + kind)})
+            yield Row(f"  {label}", {"ops/s": rate, **latency.table_cells(prefix + kind)})
 
     def _problem_rows(self, indent: str = "") -> Iterator[Row]:
         for error, number in self.errors.items():
@@ -116,8 +116,9 @@ class ThroughputResult:
     def batched_put_table_cells(self, name: str) -> dict[str, Metric | str]:
         """Return the table cells for batched puts."""
         cells = {"ops/s": rate_metric(f"{name}.rate", self.rate), **self.put_latency.compact_cells(name)}
-        if self.pipe:
-            cells["puts / replicated write"] = throughput_ratio(f"{name}.of_pipe", self.rate / self.pipe)
+        if self.replicated_write:
+            ratio = self.rate / self.replicated_write
+            cells["puts / replicated write"] = throughput_ratio(f"{name}.of_replicated_write", ratio)
         return cells
 
 
@@ -130,9 +131,9 @@ def measure_throughput(
     if not load.seconds:
         target.warm_up(load)
     if baseline:
-        result, pipe = _run_with_baseline(plan, target, load, title, baseline)
+        result, replicated_write = _run_with_baseline(plan, target, load, title, baseline)
     else:
-        result, pipe = target.run(title, load), None
+        result, replicated_write = target.run(title, load), None
     verification, recorder = target.verify(), result.recorder
     return ThroughputResult(
         load.workload.name,
@@ -149,7 +150,7 @@ def measure_throughput(
         dict(recorder.errors),
         recorder.stale_reads,
         verification,
-        pipe,
+        replicated_write,
         load.rate,
         recorder.late,
     )
@@ -166,14 +167,14 @@ def _run_with_baseline(
     payload, stage = commands * _encoded_put_size(plan), target.progress_display
     with (
         plan.disks.directory() as directory,
-        baselines.replicated_write_baseline(directory, plan.nodes, calls, fsync=plan.settings.fsync) as pipe,
+        baselines.replicated_write_baseline(directory, plan.nodes, calls, fsync=plan.settings.fsync) as baseline,
     ):
         with stage.phase("Replicated write baseline"):
-            pipe.put(bytes(payload))  # wait for the actors to start
-            before = pipe.throughput(payload, calls, plan.seconds / 4)
+            baseline.put(bytes(payload))  # wait for the actors to start
+            before = baseline.throughput(payload, calls, plan.seconds / 4)
         result = target.run(title, load)
         with stage.phase("Replicated write baseline"):
-            return result, commands * (before + pipe.throughput(payload, calls, plan.seconds / 4)) / 2
+            return result, commands * (before + baseline.throughput(payload, calls, plan.seconds / 4)) / 2
 
 
 def _encoded_put_size(plan: Plan) -> int:
@@ -194,17 +195,17 @@ def _measure_puts(
         return measure_throughput(plan, target, load, title, baseline)
 
 
-def _measure_batched(plan: Plan, stage: ProgressDisplay, *, pipe: bool = True) -> ThroughputResult:
+def _measure_batched(plan: Plan, stage: ProgressDisplay, *, with_baseline: bool = True) -> ThroughputResult:
     title, shape = f"Puts in batches of {plan.batch:,}", LoadShape(plan.in_flight, plan.batch)
-    return _measure_puts(plan, stage, title, ClientStyle.PACKED, shape, shape if pipe else None)
+    return _measure_puts(plan, stage, title, ClientStyle.BATCHED, shape, shape if with_baseline else None)
 
 
-def packed(plan: Plan, stage: ProgressDisplay) -> Results:
+def batched(plan: Plan, stage: ProgressDisplay) -> Results:
     """Throughput of explicitly batched puts."""
     return _measure_batched(plan, stage).results()
 
 
-def single(plan: Plan, stage: ProgressDisplay) -> Results:
+def pipelined(plan: Plan, stage: ProgressDisplay) -> Results:
     """Pipelined puts from one thread, batched by the client."""
     client, each = plan.settings.client, _encoded_put_size(plan)
     together = max(1, min(client.packet_bytes // each, client.packet_calls, plan.outstanding))
@@ -213,7 +214,7 @@ def single(plan: Plan, stage: ProgressDisplay) -> Results:
     return _measure_puts(plan, stage, title, ClientStyle.PIPELINED, LoadShape(plan.outstanding), baseline).results()
 
 
-def callers(plan: Plan, stage: ProgressDisplay) -> Results:
+def threads(plan: Plan, stage: ProgressDisplay) -> Results:
     """Closed-loop puts from many threads."""
     title = f"{plan.threads} threads, closed loop"
     return _measure_puts(plan, stage, title, ClientStyle.CLOSED, LoadShape(plan.threads)).results()
@@ -231,7 +232,7 @@ def coroutines(plan: Plan, stage: ProgressDisplay) -> Results:
 # --- parameter sweeps -------------------------------------------------------------------------------------------------
 
 
-def sizes(plan: Plan, stage: ProgressDisplay) -> Results:
+def value_size(plan: Plan, stage: ProgressDisplay) -> Results:
     """Throughput with values from 16 bytes to 1 MiB."""
     measured = [_measure_batched(_with_value_size(plan, size), stage) for size in plan.value_sizes]
     rows = []
@@ -258,13 +259,13 @@ def _with_value_size(plan: Plan, size: int) -> Plan:
     return replace(plan, value_size=size, batch=batch, records=records)
 
 
-def nodes(plan: Plan, stage: ProgressDisplay) -> Results:
+def group_size(plan: Plan, stage: ProgressDisplay) -> Results:
     """Throughput of groups with 1, 3, 5 and 7 nodes."""
     plan.shut_down_shared_group()
     alone = replace(plan, shared=None)  # use only new groups, because a warm group is faster
     measured: dict[int, ThroughputResult] = {}
     for count in plan.group_sizes:
-        measured[count] = _measure_batched(replace(alone, nodes=count), stage, pipe=plan.group_pipes)
+        measured[count] = _measure_batched(replace(alone, nodes=count), stage, with_baseline=plan.group_pipes)
         stage.keep(group_size_results({**measured}))
     return group_size_results(measured)
 

@@ -152,7 +152,7 @@ def _put_latency(target: GroupUnderTest, plan: Plan) -> Latency:
 
 
 def _batched_rate(target: GroupUnderTest, plan: Plan) -> float:
-    load = target.put_only_load(ClientStyle.PACKED, plan.in_flight, plan.batch, seconds=plan.seconds)
+    load = target.put_only_load(ClientStyle.BATCHED, plan.in_flight, plan.batch, seconds=plan.seconds)
     return run_load(target.handle, load, target.verifier).rate
 
 

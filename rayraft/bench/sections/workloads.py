@@ -52,7 +52,7 @@ def check_workloads(plan: Plan) -> None:
         logging.getLogger("rayraft").warning("warning: %s", warning)
 
 
-def workload(plan: Plan, stage: ProgressDisplay) -> Results:
+def ycsb(plan: Plan, stage: ProgressDisplay) -> Results:
     """YCSB workloads and workload files; see --workload.
 
     Each built-in workload continues with the previous one's records, so a workload that inserts should run last, as

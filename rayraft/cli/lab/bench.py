@@ -14,7 +14,6 @@ import typer
 from rich.markup import escape
 from typer.core import TyperCommand, TyperGroup
 
-from rayraft.bench.aliases import section_key, section_label
 from rayraft.bench.emulated import emulated_machines, measured_round_trips, run_on_first_machine
 from rayraft.bench.outputs import expand_path
 from rayraft.bench.plan import PLAN_FIELDS_BY_OPTION, Plan, option_flag
@@ -84,10 +83,8 @@ METAVARS: Final = {
 
 def _section_lines(names: Iterable[str], aligned_with: Iterable[str] = SECTIONS) -> str:
     """Return an indented list of sections, each with the first line of its docstring."""
-    width = max(len(section_label(name)) for name in aligned_with)
-    return "\n".join(
-        f"    {section_label(name):<{width}}  {(CATALOG[name].measure.__doc__ or '').splitlines()[0]}" for name in names
-    )
+    width = max(map(len, aligned_with))
+    return "\n".join(f"    {name:<{width}}  {(CATALOG[name].measure.__doc__ or '').splitlines()[0]}" for name in names)
 
 
 def _help_text(*about_sections: str) -> str:
@@ -104,7 +101,7 @@ def _help_text(*about_sections: str) -> str:
 
 
 SHORT_HELP: Final = _help_text(
-    _section_lines(map(section_key, MAIN_SECTIONS), aligned_with=MAIN_SECTIONS),
+    _section_lines(MAIN_SECTIONS, aligned_with=MAIN_SECTIONS),
     f"`rayraft bench --help-all` lists all {len(SECTIONS)} sections and all options.",
 )
 FULL_HELP: Final = _help_text(
@@ -118,8 +115,8 @@ def _sections_help(option: str) -> str:
     users = sections_using(option)
     others = [name for name in SECTIONS if name not in users]
     if len(others) < len(users):
-        return f"Ignored by: {', '.join(map(section_label, others))}." if others else ""
-    return f"Used by: {', '.join(map(section_label, users))}." if users else ""
+        return f"Ignored by: {', '.join(others)}." if others else ""
+    return f"Used by: {', '.join(users)}." if users else ""
 
 
 class CombinesRepeats:
@@ -217,7 +214,7 @@ def measure(
             metavar="LIST",
             help="Comma-separated sections to run, or 'all'. Without it, --workload or -p runs the ycsb "
             "section, a list of --nodes runs curve, and --rate runs open-loop.",
-            show_default=", ".join(map(section_label, DEFAULT_SECTIONS)),
+            show_default=", ".join(DEFAULT_SECTIONS),
         ),
     ] = ",".join(DEFAULT_SECTIONS),
     repeats: Annotated[
@@ -269,7 +266,6 @@ def measure(
             help="Whether nodes and clients use direct TCP connections or only Ray remote calls.",
         ),
     ] = True,
-    channels: Annotated[bool, typer.Option("--channels/--no-channels", hidden=True)] = True,  # alias of --links
     memory: Annotated[
         bool,
         flag("--memory", help="Run the memory section in addition to those in --only."),
@@ -393,7 +389,7 @@ def quick_run(
         typer.Option(
             metavar="LIST",
             help="Comma-separated sections to run.",
-            show_default=", ".join(map(section_label, QUICK_SECTIONS)),
+            show_default=", ".join(QUICK_SECTIONS),
         ),
     ] = ",".join(QUICK_SECTIONS),
     keys: Annotated[

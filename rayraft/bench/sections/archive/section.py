@@ -130,7 +130,7 @@ def _measure_write_cost(
         samples = _alternate_rounds(plan, stage, archived, plain)
         handle, value = archived.handle, bytes(plan.put_value_bytes)
         requests, begin = _store_requests(handle), clock()
-        load = archived.put_only_load(ClientStyle.PACKED, plan.in_flight, plan.batch, seconds=plan.seconds)
+        load = archived.put_only_load(ClientStyle.BATCHED, plan.in_flight, plan.batch, seconds=plan.seconds)
         archived.run("Counting requests under load", load)
         busy = (_store_requests(handle) - requests) / (clock() - begin)
         handle.cluster.flush_archive()
@@ -167,7 +167,7 @@ def _alternate_rounds(
 
     for title, style, width, seconds in (
         ("Sequential puts", ClientStyle.CLOSED, 1, min(LATENCY_ROUND_SECONDS, plan.seconds)),
-        ("Batched puts", ClientStyle.PACKED, plan.in_flight, min(THROUGHPUT_ROUND_SECONDS, plan.seconds)),
+        ("Batched puts", ClientStyle.BATCHED, plan.in_flight, min(THROUGHPUT_ROUND_SECONDS, plan.seconds)),
     ):
         for group in groups:
             group.warm_up(group.put_only_load(style, width, plan.batch, seconds=seconds))
