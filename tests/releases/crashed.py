@@ -58,7 +58,7 @@ def kill_workers() -> None:
 
 def kill_nodes() -> None:
     clusters = [rayraft.connect(group).cluster for group in DIRECTORIES]
-    processes = {report.pid for cluster in clusters for report in cluster.reports().values()}
+    processes = {report.pid for cluster in clusters for report in cluster.status().values()}
     for process in processes:
         os.kill(process, signal.SIGSTOP)  # a killed node would be restarted at once
     shutil.copytree(WORK / "running", WORK / "crashed", symlinks=True, ignore=shutil.ignore_patterns("LOG*", "LOCK"))
