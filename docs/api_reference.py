@@ -102,13 +102,13 @@ RETURNED = {
     "Table": ("machine.sharding.routing_table", "ShardedCluster.table", "version groups"),
     "ThisStep": ("coordination.workflow_scope", "this_step", None),
 }
-# Members that only the package itself uses, and older spellings of documented ones.
+# Members that only the package itself uses.
 HIDDEN = {
     "BackupHeader": "meta",
     "Cluster": "admit dismiss handle leader_report operator passed quick_reports wait_until_all_have",
     "ShardedCluster": "numbers routes",
     "Holding": "catch_up in_a_loop is_over lose sure_until update",
-    "Task": "finish_steps give_back",
+    "Task": "finish_steps",
     "TaskSource": "finish finish_and_go_on give_back_brought knows_failures",
     "KeyValue": "commit follow read unchanged",
 }

@@ -10,106 +10,126 @@ from typing import TYPE_CHECKING
 from rayraft.formats.importer import install_stored_names as _install_stored_names
 from rayraft.util import lazy
 
+# Type checkers read these imports, and the program reads the table below. A test keeps the two equal.
 if TYPE_CHECKING:
-    from rayraft.archive.options import Archive
-    from rayraft.archive.upload.source import ArchiveStatus
-    from rayraft.bench.benchmark import benchmark
-    from rayraft.client.config import ClientConfig
-    from rayraft.client.handle import Batch
-    from rayraft.client.paging import iterate
-    from rayraft.client.process.identity import this_process
-    from rayraft.client.trace import Trace
-    from rayraft.client.transactions import transaction
-    from rayraft.client.watches.watch import Change, Watch, watch
-    from rayraft.connecting import connect
-    from rayraft.coordination.barriers import Barrier, Latch
-    from rayraft.coordination.locks import Election, Held, Leader, Lock, Semaphore
-    from rayraft.coordination.progress import Part, Progress
-    from rayraft.coordination.queues import Job, Queue
-    from rayraft.coordination.tasks import Failure
-    from rayraft.errors import (
-        AccessDenied,
-        ArchiveError,
-        ArchiveFenced,
-        ArchiveInUse,
-        ArchiveUnavailable,
-        BadCall,
-        BadConfiguration,
-        BadHistory,
-        ClassNotLoadable,
-        ClientClosed,
-        CommandFailed,
-        CommandTimeout,
-        DamagedArchive,
-        DamagedBackup,
-        DamagedLog,
-        DamagedSnapshot,
-        DirectoryInUse,
-        DiskFailed,
-        DiskFull,
-        FlowStopped,
-        FlowTimeout,
-        GatewayError,
-        GroupExists,
-        LockLost,
-        LostDisk,
-        MembershipRefused,
-        NodeRemoved,
-        NonRetryableError,
-        NoQuorum,
-        NoSuchGroup,
-        NotEnoughMachines,
-        Overloaded,
-        QueryAborted,
-        RayraftError,
-        ReplayRefused,
-        SessionExpired,
-        StaleFence,
-        StateDiverged,
-        StepTimeout,
-        StorageError,
-        TooStale,
-        Unreadable,
-        UpgradeFailed,
-        WrongArchive,
-        WrongDirectory,
-        WrongGroup,
-        WrongVersion,
-    )
-    from rayraft.machine.api.context import (
-        after,
-        after_end,
-        cancel,
-        emit,
-        new_token,
-        now,
-        on_process_exit,
-        uuid4,
-        wall_time,
-    )
-    from rayraft.machine.api.decorators import command, query
-    from rayraft.machine.checks.determinism import check_determinism
-    from rayraft.machine.code.former_names import formerly, renamed_from
-    from rayraft.machine.disk.disk_dict import DiskDict
-    from rayraft.machine.sharding.by_key import by_key
-    from rayraft.ray.admin.cluster import Cluster, forget
-    from rayraft.ray.durable.decorator import durable, save
-    from rayraft.ray.front_actor import as_actor
-    from rayraft.ray.machines.placement import Placement
-    from rayraft.ray.settings import Settings
-    from rayraft.ray.startup.restore import restore
-    from rayraft.ray.startup.start import start
-    from rayraft.ray.task_keys import task_key
-    from rayraft.ray.typed_handles import Coordinator, DiskKeyValue, Handle, KeyValue, Replicated, Result
-    from rayraft.storage.backup import BackupHeader
+    from rayraft.archive.options import Archive as Archive
+    from rayraft.archive.upload.source import ArchiveStatus as ArchiveStatus
+    from rayraft.bench.benchmark import benchmark as benchmark
+    from rayraft.client.config import ClientConfig as ClientConfig
+    from rayraft.client.handle import Batch as Batch
+    from rayraft.client.paging import iterate as iterate
+    from rayraft.client.process.identity import this_process as this_process
+    from rayraft.client.trace import Trace as Trace
+    from rayraft.client.transactions import transaction as transaction
+    from rayraft.client.watches.watch import Change as Change
+    from rayraft.client.watches.watch import Watch as Watch
+    from rayraft.client.watches.watch import watch as watch
+    from rayraft.connecting import connect as connect
+    from rayraft.coordination.barriers import Barrier as Barrier
+    from rayraft.coordination.barriers import Latch as Latch
+    from rayraft.coordination.locks import Election as Election
+    from rayraft.coordination.locks import Held as Held
+    from rayraft.coordination.locks import Leader as Leader
+    from rayraft.coordination.locks import Lock as Lock
+    from rayraft.coordination.locks import Semaphore as Semaphore
+    from rayraft.coordination.progress import Part as Part
+    from rayraft.coordination.progress import Progress as Progress
+    from rayraft.coordination.queues import Job as Job
+    from rayraft.coordination.queues import Queue as Queue
+    from rayraft.coordination.tasks import Failure as Failure
+    from rayraft.errors import AccessDenied as AccessDenied
+    from rayraft.errors import ArchiveError as ArchiveError
+    from rayraft.errors import ArchiveFenced as ArchiveFenced
+    from rayraft.errors import ArchiveInUse as ArchiveInUse
+    from rayraft.errors import ArchiveUnavailable as ArchiveUnavailable
+    from rayraft.errors import BadCall as BadCall
+    from rayraft.errors import BadConfiguration as BadConfiguration
+    from rayraft.errors import BadHistory as BadHistory
+    from rayraft.errors import ClassNotLoadable as ClassNotLoadable
+    from rayraft.errors import ClientClosed as ClientClosed
+    from rayraft.errors import CommandFailed as CommandFailed
+    from rayraft.errors import CommandTimeout as CommandTimeout
+    from rayraft.errors import DamagedArchive as DamagedArchive
+    from rayraft.errors import DamagedBackup as DamagedBackup
+    from rayraft.errors import DamagedLog as DamagedLog
+    from rayraft.errors import DamagedSnapshot as DamagedSnapshot
+    from rayraft.errors import DirectoryInUse as DirectoryInUse
+    from rayraft.errors import DiskFailed as DiskFailed
+    from rayraft.errors import DiskFull as DiskFull
+    from rayraft.errors import FlowStopped as FlowStopped
+    from rayraft.errors import FlowTimeout as FlowTimeout
+    from rayraft.errors import GatewayError as GatewayError
+    from rayraft.errors import GroupExists as GroupExists
+    from rayraft.errors import LockLost as LockLost
+    from rayraft.errors import LostDisk as LostDisk
+    from rayraft.errors import MembershipRefused as MembershipRefused
+    from rayraft.errors import NodeRemoved as NodeRemoved
+    from rayraft.errors import NonRetryableError as NonRetryableError
+    from rayraft.errors import NoQuorum as NoQuorum
+    from rayraft.errors import NoSuchGroup as NoSuchGroup
+    from rayraft.errors import NotEnoughMachines as NotEnoughMachines
+    from rayraft.errors import Overloaded as Overloaded
+    from rayraft.errors import QueryAborted as QueryAborted
+    from rayraft.errors import RayraftError as RayraftError
+    from rayraft.errors import ReplayRefused as ReplayRefused
+    from rayraft.errors import SessionExpired as SessionExpired
+    from rayraft.errors import StaleFence as StaleFence
+    from rayraft.errors import StateDiverged as StateDiverged
+    from rayraft.errors import StepTimeout as StepTimeout
+    from rayraft.errors import StorageError as StorageError
+    from rayraft.errors import TooStale as TooStale
+    from rayraft.errors import Unreadable as Unreadable
+    from rayraft.errors import UpgradeFailed as UpgradeFailed
+    from rayraft.errors import WrongArchive as WrongArchive
+    from rayraft.errors import WrongDirectory as WrongDirectory
+    from rayraft.errors import WrongGroup as WrongGroup
+    from rayraft.errors import WrongVersion as WrongVersion
+    from rayraft.machine.api.context import after as after
+    from rayraft.machine.api.context import cancel as cancel
+    from rayraft.machine.api.context import emit as emit
+    from rayraft.machine.api.context import new_token as new_token
+    from rayraft.machine.api.context import now as now
+    from rayraft.machine.api.context import on_process_exit as on_process_exit
+    from rayraft.machine.api.context import uuid4 as uuid4
+    from rayraft.machine.api.context import wall_time as wall_time
+    from rayraft.machine.api.decorators import command as command
+    from rayraft.machine.api.decorators import query as query
+    from rayraft.machine.checks.determinism import check_determinism as check_determinism
+    from rayraft.machine.code.former_names import renamed_from as renamed_from
+    from rayraft.machine.disk.disk_dict import DiskDict as DiskDict
+    from rayraft.machine.sharding.by_key import by_key as by_key
+    from rayraft.ray.admin.cluster import Cluster as Cluster
+    from rayraft.ray.admin.cluster import forget as forget
+    from rayraft.ray.durable.decorator import durable as durable
+    from rayraft.ray.durable.decorator import save as save
+    from rayraft.ray.front_actor import as_actor as as_actor
+    from rayraft.ray.machines.placement import Placement as Placement
+    from rayraft.ray.settings import Settings as Settings
+    from rayraft.ray.startup.restore import restore as restore
+    from rayraft.ray.startup.start import start as start
+    from rayraft.ray.task_keys import task_key as task_key
+    from rayraft.ray.typed_handles import Coordinator as Coordinator
+    from rayraft.ray.typed_handles import DiskKeyValue as DiskKeyValue
+    from rayraft.ray.typed_handles import Handle as Handle
+    from rayraft.ray.typed_handles import KeyValue as KeyValue
+    from rayraft.ray.typed_handles import Replicated as Replicated
+    from rayraft.ray.typed_handles import Result as Result
+    from rayraft.storage.backup import BackupHeader as BackupHeader
     from rayraft.versions import __version__ as __version__
-    from rayraft.workflows.flow import Flow, continue_as_new
-    from rayraft.workflows.flows import Flows
-    from rayraft.workflows.gathering import get, wait_ready
-    from rayraft.workflows.patches import patched
-    from rayraft.workflows.schedules import Schedule
-    from rayraft.workflows.steps import as_completed, step, this_step, wait, wait_first
-    from rayraft.workflows.waits import receive, sleep
+    from rayraft.workflows.flow import Flow as Flow
+    from rayraft.workflows.flow import continue_as_new as continue_as_new
+    from rayraft.workflows.flows import Flows as Flows
+    from rayraft.workflows.gathering import get as get
+    from rayraft.workflows.gathering import wait_ready as wait_ready
+    from rayraft.workflows.patches import patched as patched
+    from rayraft.workflows.schedules import Schedule as Schedule
+    from rayraft.workflows.steps import as_completed as as_completed
+    from rayraft.workflows.steps import step as step
+    from rayraft.workflows.steps import this_step as this_step
+    from rayraft.workflows.steps import wait as wait
+    from rayraft.workflows.steps import wait_first as wait_first
+    from rayraft.workflows.waits import receive as receive
+    from rayraft.workflows.waits import sleep as sleep
 
 _MODULE_BY_NAME = {
     "Archive": "rayraft.archive.options",
@@ -202,7 +222,6 @@ _MODULE_BY_NAME = {
     "WrongGroup": "rayraft.errors",
     "WrongVersion": "rayraft.errors",
     "benchmark": "rayraft.bench.benchmark",
-    "formerly": "rayraft.machine.code.former_names",
     "renamed_from": "rayraft.machine.code.former_names",
     "Coordinator": "rayraft.machine.coordination.coordinator",
     "check_determinism": "rayraft.machine.checks.determinism",
@@ -212,7 +231,6 @@ _MODULE_BY_NAME = {
     "command": "rayraft.machine.api.decorators",
     "query": "rayraft.machine.api.decorators",
     "after": "rayraft.machine.api.context",
-    "after_end": "rayraft.machine.api.context",
     "cancel": "rayraft.machine.api.context",
     "emit": "rayraft.machine.api.context",
     "new_token": "rayraft.machine.api.context",
@@ -234,127 +252,8 @@ _MODULE_BY_NAME = {
     "__version__": "rayraft.versions",
 }
 
-__all__ = [
-    "AccessDenied",
-    "Archive",
-    "ArchiveError",
-    "ArchiveFenced",
-    "ArchiveInUse",
-    "ArchiveStatus",
-    "ArchiveUnavailable",
-    "BackupHeader",
-    "BadCall",
-    "BadConfiguration",
-    "BadHistory",
-    "Barrier",
-    "Batch",
-    "Change",
-    "ClassNotLoadable",
-    "ClientClosed",
-    "ClientConfig",
-    "Cluster",
-    "CommandFailed",
-    "CommandTimeout",
-    "Coordinator",
-    "DamagedArchive",
-    "DamagedBackup",
-    "DamagedLog",
-    "DamagedSnapshot",
-    "DirectoryInUse",
-    "DiskDict",
-    "DiskFailed",
-    "DiskFull",
-    "DiskKeyValue",
-    "Election",
-    "Failure",
-    "Flow",
-    "FlowStopped",
-    "FlowTimeout",
-    "Flows",
-    "GatewayError",
-    "GroupExists",
-    "Handle",
-    "Held",
-    "Job",
-    "KeyValue",
-    "Latch",
-    "Leader",
-    "Lock",
-    "LockLost",
-    "LostDisk",
-    "MembershipRefused",
-    "NoQuorum",
-    "NoSuchGroup",
-    "NodeRemoved",
-    "NonRetryableError",
-    "NotEnoughMachines",
-    "Overloaded",
-    "Part",
-    "Placement",
-    "Progress",
-    "QueryAborted",
-    "Queue",
-    "RayraftError",
-    "ReplayRefused",
-    "Replicated",
-    "Result",
-    "Schedule",
-    "Semaphore",
-    "SessionExpired",
-    "Settings",
-    "StaleFence",
-    "StateDiverged",
-    "StepTimeout",
-    "StorageError",
-    "TooStale",
-    "Trace",
-    "Unreadable",
-    "UpgradeFailed",
-    "Watch",
-    "WrongArchive",
-    "WrongDirectory",
-    "WrongGroup",
-    "WrongVersion",
-    "after",
-    "after_end",
-    "as_actor",
-    "as_completed",
-    "benchmark",
-    "by_key",
-    "cancel",
-    "check_determinism",
-    "command",
-    "connect",
-    "continue_as_new",
-    "durable",
-    "emit",
-    "forget",
-    "formerly",
-    "get",
-    "iterate",
-    "new_token",
-    "now",
-    "on_process_exit",
-    "patched",
-    "query",
-    "receive",
-    "renamed_from",
-    "restore",
-    "save",
-    "sleep",
-    "start",
-    "step",
-    "task_key",
-    "this_process",
-    "this_step",
-    "transaction",
-    "uuid4",
-    "wait",
-    "wait_first",
-    "wait_ready",
-    "wall_time",
-    "watch",
-]
+if not TYPE_CHECKING:  # to a type checker, a computed list would export nothing
+    __all__ = sorted(_MODULE_BY_NAME.keys() - {"__version__"})
 
 _install_stored_names()
 lazy.add_lazy_attributes(__name__, _MODULE_BY_NAME)

@@ -23,7 +23,7 @@ NEEDS_RAY = {"as_actor", "Cluster", "connect", "durable", "forget", "restore", "
 def test_lazy_import_table_matches_the_typed_imports_and_dunder_all() -> None:
     statements = ast.parse(Path(rayraft.__file__).read_text()).body
     imports = next(node.body for node in statements if type(node) is ast.If)  # those for type checkers
-    typed = {alias.name: node.module for node in imports for alias in node.names}
+    typed = {alias.asname: node.module for node in imports for alias in node.names}
     assert typed.keys() == rayraft._MODULE_BY_NAME.keys()
     for name, module in typed.items():
         assert getattr(import_module(module), name) is getattr(import_module(rayraft._MODULE_BY_NAME[name]), name)
@@ -37,8 +37,8 @@ def test_importing_rayraft_loads_only_stored_names_lazy_imports_and_fork_detecti
         assert not hasattr(rayraft, "missing") and not hasattr(rayraft, "ray.cluster")
         loaded = {name for name in sys.modules if name.startswith(("ray", "rocks"))}
         assert {name.removeprefix("rayraft.") for name in loaded} == {
-            "rayraft", "formats", "formats.importer", "formats.stored_names", "machine.fidelity.identity",
-            "util", "util.lazy", "util.per_process",
+            "rayraft", "formats", "formats.api_names", "formats.importer", "formats.stored_names",
+            "machine.fidelity.identity", "util", "util.lazy", "util.per_process",
         }
         """)
 

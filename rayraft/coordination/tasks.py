@@ -10,7 +10,7 @@ import traceback
 from collections import deque
 from collections.abc import AsyncIterator, Iterable, Iterator
 from functools import partial
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 
 from rayraft.client.handle import Handle, client_of, supports
 from rayraft.client.interception import recorded
@@ -24,6 +24,7 @@ from rayraft.coordination.payloads import list_failures, seal_ids, warn_of_unrea
 from rayraft.coordination.primitive import Primitive, check_ttl, unsupported_error
 from rayraft.coordination.workflow_scope import current_recorder
 from rayraft.errors import BadCall, LockLost, RayraftError, Unreadable
+from rayraft.formats.api_names import task_attribute_by_old_name
 from rayraft.machine.coordination.retries import MAX_ERROR
 from rayraft.util.parameters import Duration
 from rayraft.util.per_process import PerProcess
@@ -79,7 +80,8 @@ class Task(Holding):
         """Move the task to the back of the queue for another worker. This does not count as a failure."""
         self._end("decline" if supports(self._mailbox.coordinator, "decline") else "leave")
 
-    give_back = requeue
+    if not TYPE_CHECKING:  # which must still report unknown attributes
+        __getattr__ = task_attribute_by_old_name
 
     @property
     def _identity(self) -> object:

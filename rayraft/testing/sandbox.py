@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, cast, overload
 from rayraft.client.config import ClientConfig, check_timeout
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, check_handle_class
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed, GroupExists, NoSuchGroup
-from rayraft.formats.argument_names import CURRENT_ARGUMENT_NAMES
+from rayraft.formats.api_names import CURRENT_ARGUMENT_NAMES
 from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.user_class import unwrap_user_class
 from rayraft.ray.constructor_arguments import resolve_references

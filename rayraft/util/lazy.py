@@ -21,6 +21,7 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Any
 
+from rayraft.formats.api_names import CURRENT_FUNCTION_NAMES
 from rayraft.util.per_process import PerProcess
 
 IMPORT_TIME = time.time()  # when this process first imported rayraft
@@ -53,6 +54,8 @@ def add_lazy_attributes(package: str, module_by_name: Mapping[str, str] | None =
             if package == "rayraft":
                 load_if_ray_is_imported()
             return value
+        if package == "rayraft" and name in CURRENT_FUNCTION_NAMES:
+            return getattr(sys.modules[package], CURRENT_FUNCTION_NAMES[name])
         if name.isidentifier() and not name.startswith("_"):
             submodule = f"{package}.{name}"
             if submodule in sys.modules or find_spec(submodule) is not None:

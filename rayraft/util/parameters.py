@@ -14,7 +14,7 @@ from numbers import Real
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar, cast, overload
 
 from rayraft.errors import BadCall, BadConfiguration
-from rayraft.formats.argument_names import CURRENT_ARGUMENT_NAMES
+from rayraft.formats.api_names import CURRENT_ARGUMENT_NAMES
 
 Duration: TypeAlias = float | timedelta  # a number is in seconds
 Function = TypeVar("Function", bound=Callable[..., Any])

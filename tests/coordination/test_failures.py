@@ -138,12 +138,14 @@ def test_requeued_task_does_not_starve_other_tasks(processes: Processes) -> None
 
 @pytest.mark.parametrize("kind", [rayraft.Queue, rayraft.Progress])
 @pytest.mark.parametrize("method", ["requeue", "give_back"])
-def test_requeue_method_and_its_alias_move_a_task_to_the_back_of_the_queue(
+def test_requeue_and_its_name_in_stored_code_move_a_task_to_the_back_of_the_queue(
     processes: Processes, kind: Any, method: str
 ) -> None:
     tasks = kind(processes.new()[1], "work", attempts=1)
     tasks.put_many("ab") if kind is rayraft.Queue else tasks.plan("ab")
-    getattr(tasks.take(), method)()
+    task = tasks.take()
+    assert "give_back" not in dir(task)
+    getattr(task, method)()
     assert tasks.failed() == []
     taken = [tasks.take(), tasks.take()]
     assert [*map(name_of, taken)] == ["b", "a"]

@@ -241,7 +241,7 @@ class Programs(RuleBasedStateMachine):
         if well:
             assert self.call(job.done)
         else:
-            job.give_back()
+            job.requeue()
             self.model.append((value, attempts))
             self.turns.sort(key=lambda each: each == value)
 

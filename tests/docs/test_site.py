@@ -40,7 +40,7 @@ def test_generated_reference_page_is_up_to_date(name: str) -> None:
 
 
 def test_the_reference_has_every_public_name_and_command() -> None:
-    elsewhere = {"Settings", "ClientConfig", "Placement", "after_end", "formerly"}  # settings.md, compatibility.md
+    elsewhere = {"Settings", "ClientConfig", "Placement"}  # settings.md
     names = {name for name in rayraft.__all__ if not is_error(name)} - elsewhere
     assert not [name for name in names if f"\n### {name}\n" not in (DOCS / "reference/api.md").read_text()]
     assert not [

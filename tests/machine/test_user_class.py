@@ -63,7 +63,7 @@ def test_ray_remote_actor_class_is_unwrapped_to_the_user_class() -> None:
 
 
 def test_class_rename_decorator_can_be_applied_on_top_of_ray_remote() -> None:
-    assert rayraft.formerly("old_actors.Counter")(Counter) is Counter
+    assert rayraft.renamed_from("old_actors.Counter")(Counter) is Counter
     assert vars(unwrap_user_class(Counter))["__rayraft_formerly__"] == [("old_actors", "Counter")]
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from rayraft.formats.argument_names import CURRENT_ARGUMENT_NAMES
+from rayraft.formats.api_names import CURRENT_ARGUMENT_NAMES
 from tests.releases.calls import HERE, without_words
 from tests.releases.interface import FILE, INTERNAL, describe
 
@@ -22,6 +22,10 @@ REMOVED = [
     "rayraft.Cluster.skip_command() does not take although_answered any longer",
     "rayraft.Cluster.skip_command() does not take without_absent any longer",
     "rayraft.Cluster.upgrade() does not take without_absent any longer",
+    "rayraft.Job.give_back is gone",
+    "rayraft.Part.give_back is gone",
+    "rayraft.after_end is gone",
+    "rayraft.formerly is gone",
     "`rayraft call --in-parts` is gone",
     "`rayraft simulate --spread` is gone",
     "`rayraft simulate --story` is gone",

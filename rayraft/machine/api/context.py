@@ -116,7 +116,7 @@ def after(seconds: Duration, method: Callable[..., Any], *args: Any, **kwargs: A
     return services.timers.add(Timer(due, name, encode_call(name, args, kwargs)))
 
 
-def after_end(process: str, method: Callable[..., Any], *args: Any, **kwargs: Any) -> int:
+def on_process_exit(process: str, method: Callable[..., Any], *args: Any, **kwargs: Any) -> int:
     """Schedule one call of a method for when a process exits. Return a timer ID for `cancel`.
 
     ``process`` is the value of `this_process` in that process, which the client passes to the command. Whether the
@@ -130,9 +130,6 @@ def after_end(process: str, method: Callable[..., Any], *args: Any, **kwargs: An
     if services is None:
         return 0
     return services.timers.add(AtEnd(process, name, encode_call(name, args, kwargs)))
-
-
-on_process_exit = after_end  # the documented name; pickles and stored source use the original
 
 
 def cancel(number: int) -> bool:

@@ -16,7 +16,7 @@ _FORMER_NAMES_ATTRIBUTE = "__rayraft_formerly__"
 classes_by_former_name: dict[ModuleAndName, type] = {}  # classes imported in this process, by former name
 
 
-def formerly(*names: str) -> Callable[[Cls], Cls]:
+def renamed_from(*names: str) -> Callable[[Cls], Cls]:
     """Declare the former names of a class: ``@rayraft.renamed_from("models.Item")``.
 
     Objects stored under a former name still load after the class is renamed or moved to another module.
@@ -29,9 +29,6 @@ def formerly(*names: str) -> Callable[[Cls], Cls]:
         return cls
 
     return mark
-
-
-renamed_from = formerly  # the documented name; pickles and stored source use the original
 
 
 def _split_dotted_name(name: str) -> ModuleAndName:

@@ -1,4 +1,4 @@
-"""`rayraft.on_process_exit` and `rayraft.renamed_from` are interchangeable with their original names."""
+"""`rayraft.on_process_exit` and `rayraft.renamed_from` keep their original names, but only for stored code."""
 
 from __future__ import annotations
 
@@ -38,11 +38,12 @@ class Desk:
         ("renamed_from", "rayraft.machine.former", "formerly"),
     ],
 )
-def test_public_function_alias_is_exported_and_loads_from_the_original_name(
+def test_original_name_of_a_function_is_hidden_but_resolves_in_source_and_pickles(
     alias: str, module: str, original: str
 ) -> None:
-    assert {alias, original} <= {*rayraft.__all__}
     assert getattr(rayraft, alias) is getattr(rayraft, original)
+    assert getattr(rayraft, alias).__name__ == alias
+    assert original not in {*rayraft.__all__, *dir(rayraft)}
     assert pickle.loads(f"c{module}\n{original}\n.".encode()) is getattr(rayraft, alias)
 
 

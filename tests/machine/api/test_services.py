@@ -27,7 +27,7 @@ class Desk:
 
     @rayraft.command
     def sit(self, process: str) -> int:
-        self.who[process] = rayraft.after_end(process, self.stand_up, process)
+        self.who[process] = rayraft.on_process_exit(process, self.stand_up, process)
         rayraft.emit(process, "sits")
         return self.who[process]
 
@@ -166,7 +166,7 @@ def test_invalid_emit_or_exit_callback_raises_with_an_explanation() -> None:
     with pytest.raises(BadCall, match="old= only for a deletion"):
         rayraft.emit("a", 1, old=2)
     with pytest.raises(BadCall, match=r"this_process\(\)"):
-        rayraft.after_end(7, Desk().stand_up)  # type: ignore[arg-type]
+        rayraft.on_process_exit(7, Desk().stand_up)  # type: ignore[arg-type]
 
 
 @pytest.mark.long

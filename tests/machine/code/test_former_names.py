@@ -88,7 +88,7 @@ def test_objects_of_a_class_moved_to_another_module_load_once_its_old_name_is_de
     assert not former_names.is_class_available("stock_old.Item")
     with pytest.raises(Unreadable, match=r'renamed_from\("stock_old.Item"\)'):
         loads_result(sent)
-    second = program("stock_new", '@rayraft.formerly("stock_old.Item")')
+    second = program("stock_new", '@rayraft.renamed_from("stock_old.Item")')
     packed = pack_class(second.Stock)
     assert former_names.is_class_available("stock_old.Item")
     assert loads_result(sent) == second.Item("lamp")
@@ -101,4 +101,4 @@ def test_objects_of_a_class_moved_to_another_module_load_once_its_old_name_is_de
 @pytest.mark.parametrize("name", ["Item", "models.", "", 5])
 def test_former_class_name_without_a_module_is_rejected(name: Any) -> None:
     with pytest.raises(BadConfiguration, match="the old name with its module"):
-        rayraft.formerly(name)
+        rayraft.renamed_from(name)
