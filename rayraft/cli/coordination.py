@@ -19,7 +19,6 @@ from rayraft.cli.common import (
 )
 from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOption, connected
 from rayraft.cli.guarded_job import guarded_job
-from rayraft.cli.run_report import with_state_labels
 from rayraft.cli.stdout import is_closed_pipe, print_data, reserve_stdout
 from rayraft.client.handle import supports_query
 from rayraft.client.watches.watch import watch as follow
@@ -92,7 +91,7 @@ def locks(
     elif not primitives:
         typer.echo(f"{handle.name} has no locks, queues or other primitives in use")
     else:
-        rows = [_coordination_primitive_row(path, state) for path, state in with_state_labels(primitives).items()]
+        rows = [_coordination_primitive_row(path, state) for path, state in primitives.items()]
         print_table(("kind", "name", "state"), rows)
 
 

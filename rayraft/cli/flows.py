@@ -32,7 +32,6 @@ from rayraft.machine.coordination.runs import DONE, FAILED
 from rayraft.machine.paused_runs import describe_pause
 from rayraft.workflows.flow import Flow
 from rayraft.workflows.flows import FINISHED_STATES, STATES, Flows
-from rayraft.workflows.run_states import state_label
 
 flows_app = subcommands(
     "flows",
@@ -79,7 +78,7 @@ def recent_runs(handle: Handle, prefix: str, limit: int) -> dict[str, dict[str, 
 def describe_omitted_runs(counts: dict[str, int], shown: dict[str, dict[str, Any]]) -> str:
     """Describe how many runs in each state a listing omits. Return an empty string if it is complete."""
     rest = Counter(counts) - Counter(facts["state"] for facts in shown.values())
-    parts = ", ".join(f"{count:,} {state_label(state)}" for state, count in rest.items())
+    parts = ", ".join(f"{count:,} {state}" for state, count in rest.items())
     return f"{rest.total():,} more runs are not shown ({parts})" if rest else ""
 
 
@@ -89,9 +88,7 @@ def list_runs(
     prefix: RunPrefixArgument = "",
     state: Annotated[
         list[str] | None,
-        typer.Option(
-            metavar="STATE", help=f"Only list runs in this state: {', '.join(map(state_label, STATES))}. Repeatable."
-        ),
+        typer.Option(metavar="STATE", help=f"Only list runs in this state: {', '.join(STATES)}. Repeatable."),
     ] = None,
     after: Annotated[
         str | None, typer.Option(metavar="RUN", help="For paging: only list names that sort after RUN.")
@@ -107,11 +104,11 @@ def list_runs(
     """List runs with their state, current step, waits, and worker or error.
 
     By default, lists the newest runs plus failed ones. With --state or --after, runs are sorted by name for paging. A
-    note on standard error reports any omitted runs. An abandoned run resumes when a client requests its result.
+    note on standard error reports any omitted runs.
 
-    In the JSON output, abandoned is "left" and suspended is "resting". --state accepts both names.
+    A resting run waits without a process, for example for a timer or a message. A left run has lost the program that
+    was executing it, and resumes when a client requests its result.
     """
-    state = state and ["cancelled" if each == "canceled" else each for each in state]
     with _coordinator(name, address, token_file, ca_file) as handle:
         runs = Flows(handle)
         if state or after is not None or not limit:

@@ -20,7 +20,6 @@ from rayraft.machine.coordination.runs import (
     FAILED,
     LEFT,
     RESTING,
-    RUNS,
     TIME_FORMAT,
     TIMED_OUT,
     WAITING,
@@ -37,7 +36,6 @@ from rayraft.workflows.engine.history import (
     HistoryEntry,
 )
 from rayraft.workflows.outcomes import spilled_files
-from rayraft.workflows.run_states import state_label
 
 PREVIEW_BYTES: Final = 8 << 10  # of each step's pickle
 MAX_RESULT_LENGTH, MAX_ERROR_LENGTH = 200, 500  # characters
@@ -97,13 +95,6 @@ def _history_warning(status: dict[str, Any]) -> str:
     )
 
 
-def with_state_labels(primitives: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
-    """Return a coordinator's overview with its run counts keyed by the display names of their states."""
-    if RUNS not in primitives:
-        return primitives
-    return primitives | {RUNS: {state_label(key): value for key, value in primitives[RUNS].items()}}
-
-
 class RunRow(NamedTuple):
     """A workflow run, summarized for display in a table, an event or the web UI."""
 
@@ -140,9 +131,7 @@ class RunRow(NamedTuple):
         elif summary.get("environment_replaced"):
             who = f"{who} (not in its original runtime environment)".lstrip()
         since, until, warning = summary["since"], summary["until"], run_warning(summary)
-        return cls(
-            run, state_label(state), since, until, summary["steps"], printable(at), printable(who), waits, warning
-        )
+        return cls(run, state, since, until, summary["steps"], printable(at), printable(who), waits, warning)
 
     @property
     def time_in_state(self) -> str:

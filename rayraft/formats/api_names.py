@@ -3,6 +3,7 @@
 Each table maps an old name to the current one. The old names are in no signature, `__all__` or `dir()`.
 """
 
+import sys
 from typing import Any, Final
 
 # `normalize_arguments` accepts these wherever a function declares the current name. A workflow hashes a call before
@@ -17,9 +18,21 @@ CURRENT_FUNCTION_NAMES: Final = {
     "after_end": "on_process_exit",
     "formerly": "renamed_from",
 }
+# `Flows` accepts these where it selects runs by their state.
+CURRENT_RUN_STATE_NAMES: Final = {
+    "abandoned": "left",
+    "suspended": "resting",
+}
 _CURRENT_TASK_METHOD_NAMES: Final = {"give_back": "requeue"}
 
 
 def task_attribute_by_old_name(task: object, name: str) -> Any:
     """The ``__getattr__`` of `Job` and `Part`. Any other name raises the usual AttributeError."""
     return object.__getattribute__(task, _CURRENT_TASK_METHOD_NAMES.get(name, name))
+
+
+def old_star_imports(source: str) -> dict[str, Any]:
+    """Return the globals that ``from rayraft import *`` gave this stored module, and gives no longer."""
+    if "from rayraft import *" not in source:
+        return {}
+    return {name: getattr(sys.modules["rayraft"], name) for name in CURRENT_FUNCTION_NAMES}

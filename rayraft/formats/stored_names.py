@@ -87,7 +87,6 @@ MOVED = {
     "coordination.replay.suspension": "workflows.engine.suspension",
     "coordination.replay.worker": "workflows.engine.worker",
     "coordination.run_calls": "workflows.run_calls",
-    "coordination.run_states": "workflows.run_states",
     "coordination.run_upgrade": "workflows.run_upgrade",
     "coordination.schedules": "workflows.schedules",
     "coordination.spill_storage": "workflows.spill_storage",

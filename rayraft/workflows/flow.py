@@ -80,7 +80,6 @@ from rayraft.workflows.outcomes import Outcome, check_size, remove_files, spille
 from rayraft.workflows.paused_runs import resume_paused
 from rayraft.workflows.removed_jobs import report_removed_jobs, warn_of_removed_jobs
 from rayraft.workflows.run_calls import run_calls
-from rayraft.workflows.run_states import state_label
 from rayraft.workflows.values.call_identity import NO_RECEIVER, WITH_ENUM_NAMES, Receiver, call_hash, stable_content
 from rayraft.workflows.values.classes import Classes
 from rayraft.workflows.values.code import (
@@ -308,7 +307,7 @@ class Flow(Primitive):
                     return Outcome(error=self._cancelled_error(status.get("cancelled_by", ""), suffix))
                 if limits.seconds_left == 0:
                     message = f"the run {self.name!r} did not finish within {limits.timeout_s:g} s"
-                    raise TimeoutError(f"{message} (state: {state_label(status['state'])})")
+                    raise TimeoutError(f"{message} (state: {status['state']})")
 
     def _execute_here(
         self, run: RunExecution, code: PackedCode, limits: Timeouts, parent: ParentCall | None
@@ -570,8 +569,8 @@ class Flow(Primitive):
     def status(self) -> WaitGenerator[dict[str, Any]]:
         """Return the run's ``state``, the number of recorded ``steps``, and other details.
 
-        The states are ``working``, ``waiting`` (for one of Ray's workers), ``left`` (displayed as abandoned: until an
-        application calls `result`), ``resting`` (displayed as suspended), ``done``, ``failed``, ``cancelled`` and ``not
+        The states are ``working``, ``waiting`` (for one of Ray's workers), ``left`` (until an application calls
+        `result`), ``resting`` (without a process, until a wait ends), ``done``, ``failed``, ``cancelled`` and ``not
         begun``. ``cleaning_up`` indicates that a cancelled run is still executing. An unfinished run that
         `rayraft.restore` has copied from an archive also has ``paused``, with the reason, until `retry` or
         `Flows.resume` resumes it.

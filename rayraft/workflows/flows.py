@@ -11,6 +11,7 @@ from rayraft.client.waiting import wait
 from rayraft.coordination.features import features_of, other_python_of, require_lifecycle
 from rayraft.coordination.primitive import unsupported_error
 from rayraft.errors import BadCall
+from rayraft.formats.api_names import CURRENT_RUN_STATE_NAMES
 from rayraft.machine.coordination.holdings import removals
 from rayraft.machine.coordination.runs import CANCELLED, DONE, FAILED, LEFT, RESTING, RUNS, WAITING, WORKING
 from rayraft.machine.coordination.schedules import RUN_PREFIX
@@ -23,7 +24,6 @@ from rayraft.workflows.outcomes import remove_files, spilled_files
 from rayraft.workflows.paused_runs import resume_paused
 from rayraft.workflows.removed_jobs import warn_of_removed_jobs
 from rayraft.workflows.run_calls import run_calls
-from rayraft.workflows.run_states import state_label, state_value
 from rayraft.workflows.run_upgrade import RunUpgrade
 
 PAGE_SIZE = 1000  # runs per query
@@ -60,8 +60,7 @@ class Flows:
 
         Args:
             prefix: Include only runs whose names start with this prefix.
-            state: Include only runs in this state, or in one of these states. ``"abandoned"`` and ``"suspended"`` are
-                accepted for ``"left"`` and ``"resting"``.
+            state: Include only runs in this state, or in one of these states.
             after: Include only names that sort after this one, typically the last name of the previous page.
             limit: The maximum number of runs. Default: no limit.
         """
@@ -173,7 +172,7 @@ def _check_states(given: States, allowed: tuple[str, ...]) -> tuple[str, ...]:
         if isinstance(given, Iterable) and not isinstance(given, str)
         else (given,)
     )
-    states = tuple(map(state_value, states))
+    states = tuple(CURRENT_RUN_STATE_NAMES.get(state, state) if isinstance(state, str) else state for state in states)
     if any(state not in allowed for state in states):
-        raise BadCall(f"state must be one or more of {', '.join(map(state_label, allowed))}, not {given!r}")
+        raise BadCall(f"state must be one or more of {', '.join(allowed)}, not {given!r}")
     return states

@@ -124,7 +124,7 @@ def test_client_on_another_python_version_does_not_take_over_an_abandoned_run(
     assert inside.status()["state"] == "left"
     monkeypatch.setattr(Flow, "_execute_here", lambda *_: pytest.fail("the client took the run"))
     run = Flow(outside(group), "left")
-    with pytest.raises(TimeoutError, match="state: abandoned"):
+    with pytest.raises(TimeoutError, match="state: left"):
         run.result(0.05)
     with pytest.raises(BadCall, match=BOTH_VERSIONS):
         Flows(run._coordinator).upgrade(process)

@@ -575,7 +575,7 @@ def test_sleeping_run_is_suspended_and_resumes_when_due(group: Solo, processes: 
     serve(coord)
     assert run.status()["state"] == "resting"
     assert run.status()["until"] == pytest.approx(time.time() + 3 * 86400, abs=600)
-    with pytest.raises(TimeoutError, match="state: suspended"):
+    with pytest.raises(TimeoutError, match="state: resting"):
         run.result(timeout=0.01)
     with pytest.MonkeyPatch.context() as patch:
         clock = time.time

@@ -124,9 +124,9 @@ def test_truncated_list_shows_failed_runs_and_counts_the_omitted_ones(coord: ray
     assert [*json.loads(flows("list", "coord", "--limit", "0", "--json").output)] == ["payroll"]
 
 
-@pytest.mark.parametrize(("value", "label"), [("left", "abandoned"), ("resting", "suspended")])
-def test_cli_shows_run_states_as_abandoned_or_suspended_while_json_keeps_the_raw_values(
-    coord: rayraft.Handle, value: str, label: str
+@pytest.mark.parametrize(("value", "old_name"), [("left", "abandoned"), ("resting", "suspended")])
+def test_run_state_has_one_name_in_all_output_and_a_filter_accepts_its_old_name(
+    coord: rayraft.Handle, value: str, old_name: str
 ) -> None:
     with pytest.raises(OSError, match="red"):
         rayraft.Flow(coord, "left", nightly, "monday").result()
@@ -135,22 +135,22 @@ def test_cli_shows_run_states_as_abandoned_or_suspended_while_json_keeps_the_raw
     rayraft.Flow(coord, "newest", load, "x").result()
     rayraft.Latch(coord, "loaded", 3).count_down()
 
-    for name in (value, label):
-        assert f" {label} " in flows("list", "coord", "--state", name).output
+    for name in (value, old_name):
+        assert f" {value} " in flows("list", "coord", "--state", name).output
         listing = json.loads(flows("list", "coord", "--state", name, "--json").output)
         assert [status["state"] for status in listing.values()] == [value]
         assert [status["state"] for _, status in rayraft.Flows(coord).list(state=name)] == [value]
-    assert f"state: {label}," in flows("steps", "coord", value).output
-    assert f"1 {label}" in flows("list", "coord", "--limit", "1").output
-    assert label in flows("list", "coord", "--state", "broken").output
+    assert f"state: {value}," in flows("steps", "coord", value).output
+    assert f"1 {value}" in flows("list", "coord", "--limit", "1").output
+    assert value in flows("list", "coord", "--state", "broken").output
 
     table = CliRunner().invoke(app, ["locks", "coord"], env={"COLUMNS": "150"}).output
-    assert f"{label} 1" in table
-    assert "left 2" in table, "a latch's count is not a run state"
+    assert f"{value} 1" in table
+    assert "left 2" in table, "the latch's count"
     assert json.loads(CliRunner().invoke(app, ["locks", "coord", "--json"]).output)["flow/runs"][value] == 1
     ui = _fetch_coordinator_state(coord)
-    assert ui["places"]["flow/runs"][label] == 1
-    assert {row["run"]: row["state"] for row in ui["runs"]}[value] == label
+    assert ui["places"]["flow/runs"][value] == 1
+    assert {row["run"]: row["state"] for row in ui["runs"]}[value] == value
 
 
 # --- why a run is stuck -----------------------------------------------------------------------------------------------
@@ -296,7 +296,7 @@ def test_steps_command_shows_what_a_suspended_run_waits_for(
     expected = {"message": ["a message"], "parent": ["run 'message'"], "delayed": [f"a timer at {format_time(due)}"]}
     assert {name: waits_for(name) for name in expected} == expected
     states = {row["run"]: row["state"] for row in find_runs(coord, RunsQuery("coord", unfinished=True))["runs"]}
-    assert states == {"message": "waiting for a message", "parent": "suspended", "delayed": "suspended"}
+    assert states == {"message": "waiting for a message", "parent": "resting", "delayed": "resting"}
 
     assert cancel_run(coord, CancelAction("coord", '"message"')) == "'message' cancelled"
     assert waits_for("message") == ["its cleanup"]

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from rayraft.cli.flows import describe_omitted_runs, recent_runs
 from rayraft.cli.jobs import format_job_id, list_failed_jobs, retry_or_drop
-from rayraft.cli.run_report import RunReport, RunRow, with_state_labels
+from rayraft.cli.run_report import RunReport, RunRow
 from rayraft.cli.ui.machines import machine_fields
 from rayraft.cli.ui.server import CancelAction, JobAction, RunsQuery, StepsQuery
 from rayraft.cli.ui.shards import MAX_ITEMS_PER_LIST, with_sharded_objects
@@ -254,7 +254,7 @@ def _fetch_coordinator_state(handle: Handle) -> dict[str, Any]:
     failed = list_failed_jobs(handle, "", MAX_FAILED_JOBS) if supports_query(handle, "failed") else {}
     runs = recent_runs(handle, "", MAX_ITEMS_PER_LIST) if supports_query(handle, "runs") else {}
     return {
-        "places": dict(list(with_state_labels(read_overview(handle)).items())[:MAX_ITEMS_PER_LIST]),
+        "places": dict(list(read_overview(handle).items())[:MAX_ITEMS_PER_LIST]),
         "places_at": time.time(),
         "runs": [run_row(run, facts) for run, facts in reversed(runs.items())],
         "runs_omitted": describe_omitted_runs(Flows(handle).counts(), runs) if len(runs) == MAX_ITEMS_PER_LIST else "",

@@ -40,7 +40,6 @@ from rayraft.ray.settings import Settings
 from rayraft.ray.startup.start import start
 from rayraft.ray.typed_handles import Coordinator, Handle
 from rayraft.workflows.flow import Flow
-from rayraft.workflows.run_states import state_label
 from rayraft.workflows.steps import step
 from rayraft.workflows.waits import sleep
 
@@ -236,8 +235,7 @@ def finish_work() -> list[str]:
             pass
     while runs := {run: told["state"] for run, told in coord.runs(limit=0).items() if told["state"] != "done"}:
         if time.monotonic() > deadline:
-            states = {run: state_label(state) for run, state in runs.items()}
-            raise RayraftError(f"some runs did not finish: {states}")
+            raise RayraftError(f"some runs did not finish: {runs}")
         time.sleep(1.0)
     counts = Progress(coord, BATCH_JOB_NAME).counts()
     if jobs.qsize() or jobs.taken() or counts["todo"] or counts["doing"]:

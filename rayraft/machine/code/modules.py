@@ -29,6 +29,7 @@ from typing import Any, ClassVar, TypeAlias
 import msgspec
 
 from rayraft.errors import ClassNotLoadable
+from rayraft.formats.api_names import old_star_imports
 from rayraft.util.lazy import IMPORT_TIME, load_available
 
 MAIN_MODULE = "__main__"
@@ -361,6 +362,10 @@ class StoredSourceLoader(SourceFileLoader):
 
     def get_code(self, fullname: str) -> CodeType:
         return compile(self.get_source(fullname), self.path, "exec", dont_inherit=True)
+
+    def exec_module(self, module: ModuleType) -> None:
+        vars(module).update(old_star_imports(self.get_source(self.name)))
+        super().exec_module(module)
 
 
 def _was_loaded_from_source(module: ModuleType, source: Source) -> bool:

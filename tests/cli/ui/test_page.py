@@ -143,7 +143,7 @@ def test_workflow_runs_are_shown_with_their_state_and_current_step(body: Callabl
         "at": "fetch('a')",
         "who": "m/17/x",
     }
-    page = body(group(runs=[run, {**run, "state": "suspended", "until": 5000.0}]))
+    page = body(group(runs=[run, {**run, "state": "resting", "until": 5000.0}]))
     for text in ("&lt;i&gt;", "working", "60.0 s", "fetch('a')", "m/17/x", "until 01/01/1970"):
         assert text in page
 

@@ -6,12 +6,14 @@ import importlib.util
 import pickle
 import sys
 from pathlib import Path
+from types import ModuleType
 
 import pytest
 
 import rayraft
 from rayraft.machine.checks.lint import determinism_warning
 from rayraft.machine.code.fingerprint import fingerprint_class
+from rayraft.machine.code.modules import Source, StoredSourceLoader
 
 SOURCE = """
 import time
@@ -66,3 +68,10 @@ def test_using_an_api_alias_changes_neither_lint_warnings_nor_the_code_fingerpri
     assert results[0] == results[1]
     [fault] = results[1][0].splitlines()[1:]
     assert "time.time()" in fault
+
+
+def test_stored_source_gets_the_original_names_from_a_star_import() -> None:
+    text = "from rayraft import *\nused = after_end, formerly\n"
+    module = ModuleType("desks")
+    StoredSourceLoader("desks", "desks.py", Source(file="desks.py", text=text)).exec_module(module)
+    assert module.used == (rayraft.on_process_exit, rayraft.renamed_from)
