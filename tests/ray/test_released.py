@@ -8,18 +8,16 @@ import subprocess
 import sys
 import textwrap
 from pathlib import Path
-from typing import NamedTuple
 
 import pytest
-import ray
 
 import rayraft
-from tests.certificates import create_certificates
 from tests.tarballs import extract
 
 pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("light_ray")]
 HERE = Path(__file__).parents[2]
 ROLLING = HERE / "tests" / "releases" / "rolling"
+PREVIOUS_RELEASE = "18fd0084"  # 1.3.0
 
 HOST = """
     import sys, ray, rayraft
@@ -92,37 +90,12 @@ def test_connecting_to_an_older_release_works_or_raises_wrong_version(
     assert told["shutdown"] == str(connects != "WrongVersion"), told  # whether it took a snapshot
 
 
-class Upgrade(NamedTuple):
-    """A release, and what runs on it while it is upgraded."""
-
-    commit: str
-    has_own_class: bool = True
-    shards: int = 0  # of a `KeyValue`
-    uses_tls: bool = False
-
-
-# Add each release here.
-UPGRADES = {
-    "1.2.0": Upgrade("5fb69ca7", shards=2),
-    "1.1.0": Upgrade("84ad2dc3", shards=2),
-    "1.0.0": Upgrade("7b1cd879"),  # its digests have no tags
-    "0.2.0": Upgrade("68145007", has_own_class=False, shards=1, uses_tls=True),  # it has no manifest and no TLS links
-}
-
-
-@pytest.mark.parametrize("upgrade", UPGRADES.values(), ids=list(UPGRADES))
-def test_rolling_upgrade_from_a_release_succeeds_under_load(
-    upgrade: Upgrade, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_rolling_upgrade_from_the_previous_release_succeeds_under_load(tmp_path: Path) -> None:
     """A client of the release checks every answer, while old and new nodes compare digests and take snapshots."""
-    if upgrade.uses_tls:
-        names = ("localhost", "127.0.0.1", ray.util.get_node_ip_address())
-        for name, value in create_certificates(tmp_path / "tls", names).ray_environment().items():
-            monkeypatch.setenv(name, value)
     shutil.copy(ROLLING / "weights.py", tmp_path)
     installed = tmp_path / "installed"
-    installed.symlink_to(released(upgrade.commit, tmp_path))
-    arguments = map(str, (installed, HERE, tmp_path / "data", int(upgrade.has_own_class), upgrade.shards))
+    installed.symlink_to(released(PREVIOUS_RELEASE, tmp_path))
+    arguments = map(str, (installed, HERE, tmp_path / "data"))
     with python((ROLLING / "upgrade.py").read_text(), installed, tmp_path, *arguments) as program:
         try:
             output, _ = program.communicate()

@@ -1,10 +1,11 @@
 """Run groups under load on a release, install this version, and restart their nodes (`tests/ray/test_released.py`).
 
-The arguments are the link from which rayraft is imported, this version's folder, the data directory, whether to run
-`Weights`, and the number of shards of a `KeyValue`. This process stays a client of the release.
+The arguments are the link from which rayraft is imported, this version's folder and the data directory. This process
+stays a client of the release. It runs `restart` and `resume` in processes of this version.
 """
 
 import itertools
+import os
 import subprocess
 import sys
 import threading
@@ -14,12 +15,42 @@ from pathlib import Path
 
 import numpy as np
 import ray
+from ray.actor import ActorHandle
 from weights import Weights
 
 import rayraft
 
-OPTIONS = {"allow_colocated": True, "timeout_s": 120}
-MANIFEST_PROTOCOL = 14  # the first whose nodes store the manifest of a sharded object
+TIMEOUT = 120
+OPTIONS = {"allow_colocated": True, "timeout": TIMEOUT}
+
+
+def until(condition, what):
+    deadline = time.monotonic() + TIMEOUT
+    while not condition():
+        assert time.monotonic() < deadline, f"{what} did not happen"
+        time.sleep(0.05)
+
+
+@ray.remote(num_cpus=0)
+class Greeter:
+    def greet(self):
+        return "hello"
+
+
+def check_actor_handle(stored):
+    assert type(stored) is ActorHandle, type(stored)
+    assert ray.get(stored.greet.remote()) == "hello"
+
+
+@rayraft.step
+def double(number):
+    return 2 * number
+
+
+def order(store, number):
+    doubled = double(number)
+    message = rayraft.receive()
+    return doubled, message, store.increment("orders")
 
 
 class WeightsLoad:
@@ -60,16 +91,16 @@ class WeightsLoad:
         assert len(self.handle.cluster.wait_until_equal(120)) == 3
 
 
-class CounterLoad:
-    """Checks that every increment is applied exactly once."""
+class StoreLoad:
+    """Checks that every increment is applied exactly once, and that a stored actor handle stays usable."""
 
     name = "kv"
 
-    def __init__(self, data, shards):
-        self.handle = rayraft.start(
-            rayraft.KeyValue, name=self.name, data_dir=data / self.name, shards=shards, **OPTIONS
-        )
+    def __init__(self, data):
+        self.handle = rayraft.start(rayraft.KeyValue, name=self.name, data_dir=data / self.name, shards=2, **OPTIONS)
         self.counts = dict.fromkeys("abcd", 0)
+        self.greeter = Greeter.remote()
+        self.handle.put("greeter/old", self.greeter)
 
     def step(self):
         for key in self.counts:
@@ -79,43 +110,93 @@ class CounterLoad:
     settle = step
 
     def watch(self):
-        """Do nothing: its answers show every fault."""
+        check_actor_handle(self.handle.get("greeter/old"))
 
     def check(self):
-        """The upgraded nodes link up, even if the release had no links under TLS."""
-        groups, deadline = self.handle.cluster.groups.values(), time.monotonic() + 120
-        while not all(report.callers >= 2 for group in groups for report in group.status().values()):
-            assert time.monotonic() < deadline, "the nodes have no links"
-            self.step()
         self.step()
+        check_actor_handle(self.handle.get("greeter/new"))
 
 
-def restart(address, data, *names):
-    """Restart the groups from a process of this version."""
-    from rayraft.ray.spec import PROTOCOL_VERSION
+class WorkflowLoad:
+    """Runs one workflow after another. Meanwhile it holds a lock and a job, and one more run stays suspended."""
 
-    def has_manifest_after_start():
-        options = {"name": "kv", "data_dir": Path(data, "kv"), "upgrade": False}
-        first = rayraft.start(rayraft.KeyValue, **options, **OPTIONS).cluster.groups[0]
-        return bool(ray.get(first.actor(first.leader()).sharding.remote())[0].get("manifest"))
+    name = "coord"
 
-    def reports():
+    def __init__(self, data, store):
+        self.handle = rayraft.start(rayraft.Coordinator, name=self.name, data_dir=data / self.name, **OPTIONS)
+        self.store = store
+        self.finished = 0
+        self.held = rayraft.Lock(self.handle, "held").acquire()
+        self.jobs = rayraft.Queue(self.handle, "jobs")
+        self.jobs.put_many(["taken", "waiting"])
+        self.job = self.jobs.take()
+        self.suspended = rayraft.Flow(self.handle, "suspended", order, store, 21).start()
+
+    def step(self):
+        number = self.finished + 1
+        run = rayraft.Flow(self.handle, f"order/{number}", order, self.store, number).start()
+        run.send("paid")
+        assert run.result(TIMEOUT) == (2 * number, "paid", number)
+        self.finished = number
+
+    def settle(self):
+        self.step()
+        until(lambda: self.suspended.status()["state"] == "resting", "the suspension")
+
+    def watch(self):
+        assert rayraft.Lock(self.handle, "held").acquire(timeout=0) is None
+
+    def check(self):
+        self.step()
+        with self.job:
+            assert self.job.value == "taken"
+        with (job := self.jobs.take(timeout=TIMEOUT)):
+            assert job.value == "waiting"
+        self.held.release()
+        assert rayraft.Lock(self.handle, "held").acquire(timeout=TIMEOUT) is not None
+
+
+def restart():
+    """Restart each group as the manual says, and exchange actor handles with the client of the release."""
+    from rayraft.ray.wire import PROTOCOL_VERSION
+
+    def reports(name):
+        cluster = rayraft.connect(name).cluster
+        groups = cluster.groups.values() if name == StoreLoad.name else [cluster]
         return [report for group in groups for report in group.status().values()]
 
-    ray.init(address, log_to_driver=False)
-    for name in names:
-        cluster = rayraft.connect(name).cluster
-        groups = cluster.groups.values() if name == "kv" else [cluster]
-        old = reports()
-        if name == "kv":
-            assert has_manifest_after_start() == (old[0].protocol >= MANIFEST_PROTOCOL)
-        cluster.restart_nodes()
-        assert {report.protocol for report in reports()} == {PROTOCOL_VERSION}
-        assert {report.pid for report in reports()}.isdisjoint(report.pid for report in old)
-        assert name != "kv" or has_manifest_after_start()
+    for name in (WeightsLoad.name, StoreLoad.name, WorkflowLoad.name):
+        old = reports(name)
+        subprocess.run([sys.executable, "-m", "rayraft.cli", "restart", name], check=True)
+        new = reports(name)
+        assert {report.protocol for report in new} == {PROTOCOL_VERSION}
+        assert {report.pid for report in new}.isdisjoint(report.pid for report in old)
+        version = 0 if name == WeightsLoad.name else 1  # only a built-in class is upgraded
+        until(lambda name=name, version=version: {each.version for each in reports(name)} == {version}, "the upgrade")
+    store = rayraft.connect(StoreLoad.name)
+    check_actor_handle(greeter := store.get("greeter/old"))
+    store.put("greeter/new", greeter)
 
 
-def upgrade(installed, newer, data, has_own_class, shards):
+def resume():
+    """Let a worker of this version finish the run that a worker of the release has suspended."""
+
+    def workers():
+        actors = ray.util.list_named_actors(all_namespaces=True)
+        return [actor for actor in actors if actor["name"].startswith(f"{WorkflowLoad.name}:worker")]
+
+    until(lambda: not workers(), "the exit of the idle workers")
+    orders = rayraft.connect(StoreLoad.name).get("orders")
+    run = rayraft.Flow(rayraft.connect(WorkflowLoad.name), "suspended")
+    run.send("late")
+    assert run.result(TIMEOUT) == (42, "late", orders + 1)
+
+
+def in_this_version(function):
+    subprocess.run([sys.executable, __file__, function.__name__], stdout=sys.stderr, check=True)
+
+
+def upgrade(installed, newer, data):
     def repeat(action, interval):
         count = 0
         while not stop.wait(interval):
@@ -124,28 +205,32 @@ def upgrade(installed, newer, data, has_own_class, shards):
         return count
 
     assert Path(rayraft.__file__).is_relative_to(installed)
-    ray.init(num_cpus=1, include_dashboard=False, log_to_driver=False)
-    loads = [WeightsLoad(Path(data))] if int(has_own_class) else []
-    loads += [CounterLoad(Path(data), int(shards))] if int(shards) else []
+    os.environ["RAYRAFT_WORKER_IDLE_S"] = "3"
+    context = ray.init("local", num_cpus=1, include_dashboard=False, log_to_driver=False)
+    os.environ["RAY_ADDRESS"] = context.address_info["gcs_address"]
+    store = StoreLoad(data)
+    loads = [WeightsLoad(data), store, WorkflowLoad(data, store.handle)]
     for load in loads:
         load.settle()
-    Path(installed).unlink()
-    Path(installed).symlink_to(newer)
-    stop, address = threading.Event(), ray.get_runtime_context().gcs_address
+    installed.unlink()
+    installed.symlink_to(newer)
+    stop = threading.Event()
     with ThreadPoolExecutor(2 * len(loads)) as pool:
-        writers = [pool.submit(repeat, load.step, 0.02) for load in loads]
+        writers = [pool.submit(repeat, load.step, 0.05) for load in loads]
         watchers = [pool.submit(repeat, load.watch, 0.2) for load in loads]  # a restart erases a node's report
-        command = [sys.executable, __file__, "restart", address, data, *(load.name for load in loads)]
-        restarted = subprocess.run(command, stdout=sys.stderr, check=False)
-        stop.set()
+        try:
+            in_this_version(restart)
+        finally:
+            stop.set()
     assert all(each.result() for each in writers + watchers)
-    restarted.check_returncode()
     for load in loads:
         load.check()
+    in_this_version(resume)
 
 
 if __name__ == "__main__":
-    if sys.argv[1] == "restart":
-        restart(*sys.argv[2:])
+    if sys.argv[1] in ("restart", "resume"):
+        ray.init(log_to_driver=False)
+        globals()[sys.argv[1]]()
     else:
-        upgrade(*sys.argv[1:])
+        upgrade(*map(Path, sys.argv[1:]))
