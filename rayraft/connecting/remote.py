@@ -27,7 +27,7 @@ from rayraft.client.process.pool import PooledClientProvider, can_pool
 from rayraft.client.process.shared_clients import ClientKey, has_shared_client, hold_shared_client
 from rayraft.client.waiting import MIN_REPLY_TIMEOUT_SECONDS
 from rayraft.coordination.mailbox import release_holdings_at_exit
-from rayraft.errors import BadConfiguration, GatewayError, NoSuchGroup, WrongVersion
+from rayraft.errors import BadConfiguration, GatewayError, NoSuchGroup
 from rayraft.gateway import keepalive
 from rayraft.gateway.connection import GatewayConnection, connection_to
 from rayraft.gateway.endpoints import GatewayEndpoints
@@ -73,12 +73,7 @@ def _connect_sharded(group: RemoteGroup, credentials: Credentials) -> ShardedHan
     """Return a handle to the shards of a group that has been sharded online."""
     connection = connection_to(group.address, credentials)
     request = Describe(group.target._replace(group=group.name + ALL_SHARDS))
-    try:
-        found = connection.request(request, Description, DEFAULT_TIMEOUT_S)
-    except BadConfiguration as error:  # it rejects the name
-        raise WrongVersion(
-            f"the gateway at {group.address} runs an older version of rayraft. Upgrade and restart it"
-        ) from error
+    found = connection.request(request, Description, DEFAULT_TIMEOUT_S)
     return cast("ShardedHandle", _described_handle(connection, group.name, found, group.config, DEFAULT_TIMEOUT_S))
 
 

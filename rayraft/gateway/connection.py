@@ -19,7 +19,7 @@ from rayraft.client.waiting import WaitableFuture
 from rayraft.errors import AccessDenied, BadConfiguration, GatewayError, RayraftError
 from rayraft.gateway import protocol
 from rayraft.gateway.dialing import HandshakeTimeout, dial
-from rayraft.gateway.handshake import PIECES_VERSION, Untrusted
+from rayraft.gateway.handshake import Untrusted
 from rayraft.gateway.tokens import Credentials
 from rayraft.gateway.url import GatewayAddress
 from rayraft.links.frames import Kind
@@ -148,7 +148,7 @@ class GatewayConnection:
         process = current_process()
         link, reference = None, weakref.ref(self)  # the link must not keep this object alive
         try:
-            sock, (self.python, version) = dial(self.address, self.credentials)
+            sock, (self.python, _version) = dial(self.address, self.credentials)
         except RayraftError as error:
             if self.python != (0, 0) and isinstance(error, _REFUSALS) and str(error) != str(self.error):
                 log.warning("%s", error)  # a watch without a timeout would wait in silence
@@ -160,9 +160,7 @@ class GatewayConnection:
             self._silent_checks = 0
             self._round_trips.clear()
             on_end = partial(_on_link_closed, reference)
-            link = Link(
-                sock, on_end, partial(_lost_error, self.address), ping=_PING, sends_pieces=version >= PIECES_VERSION
-            )
+            link = Link(sock, on_end, partial(_lost_error, self.address), ping=_PING, sends_pieces=True)
             self._ping(link)
         with self._changed:
             self.link, self._attempts = link, self._attempts + 1

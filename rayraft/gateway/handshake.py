@@ -42,8 +42,7 @@ from rayraft.links.tls import HANDSHAKE_RECORD, AnySocket, TlsSocket
 
 # The oldest and newest gateway protocol. Raise the oldest together with `rayraft.ray.wire.OLDEST_PROTOCOL` if that
 # changes what clients send.
-PARTY: Final = LinkParty(1, 2)
-PIECES_VERSION: Final = 2  # the first that reads large frames in pieces
+PARTY: Final = LinkParty(2, 2)
 HANDSHAKE_TIMEOUT_SECONDS = 10.0
 MAX_TLS_HANDSHAKE_BYTES: Final = 16 << 10  # from a client, which sends no certificate
 TLS_REQUIRED: Final = b"rayraft: this gateway requires TLS\n".ljust(HELLO_BYTES)
@@ -145,8 +144,8 @@ def admit(
     keys: Callable[[], Collection[bytes]],
     *,
     requires_tls: bool,
-) -> tuple[AnySocket, bytes, int]:
-    """Authenticate an accepted connection. Return it, non-blocking, with the client's key and the protocol.
+) -> tuple[AnySocket, bytes]:
+    """Authenticate an accepted connection. Return it, non-blocking, with the client's key.
 
     Raise AccessDenied for a wrong token, and another OSError for anything else.
     """
@@ -170,9 +169,9 @@ def admit(
         sock.sendall(DENIED)
         raise AccessDenied("a wrong token")
     sock.sendall(key_proof(matches[0], b"gateway", hello, mine) + bytes(sys.version_info[:2]))
-    _, version = negotiate_version(PARTY, hello)
+    negotiate_version(PARTY, hello)
     raw.setblocking(False)
-    return sock, matches[0], version
+    return sock, matches[0]
 
 
 def _receive(sock: AnySocket, size: int, deadline: float) -> bytes:

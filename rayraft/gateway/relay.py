@@ -11,7 +11,6 @@ from rayraft.client.endpoints import Endpoints, MeasuredEndpoints
 from rayraft.client.requests.leader_discovery import REFRESH_DELAY_SECONDS, View
 from rayraft.errors import RayraftError
 from rayraft.gateway import protocol
-from rayraft.gateway.handshake import PIECES_VERSION
 from rayraft.gateway.protocol import NO_SPANS, UNREACHABLE, split_call
 from rayraft.gateway.upstreams import Upstreams
 from rayraft.links.frames import Frame, Kind
@@ -37,10 +36,10 @@ class Relay:
     2. A frame that cannot be parsed closes this connection, and affects no other.
     """
 
-    def __init__(self, sock: AnySocket, key: bytes, version: int, upstreams: Upstreams) -> None:
+    def __init__(self, sock: AnySocket, key: bytes, upstreams: Upstreams) -> None:
         self.key, self._upstreams = key, upstreams
         self._last_received = self._silent_heartbeats = 0
-        self.link = Link(sock, on_frame=self._on_frame, sends_pieces=version >= PIECES_VERSION)
+        self.link = Link(sock, on_frame=self._on_frame, sends_pieces=True)
 
     def heartbeat(self) -> None:
         """Show the client that the connection works, or close it if the client is gone."""

@@ -156,7 +156,7 @@ class StateMachine(Protocol):
         """Unequal digests prove a difference only if their tags are equal (`rayraft.machine.hashing.tags`)."""
 
     def tagged_digest(self) -> bytes:
-        """Return `digest` and one more byte: `IS_PORTABLE` if the hash is the same under every tag, or `HAS_ENUMS`."""
+        """Return `digest` and one more byte: `HAS_ENUMS` if the state holds enum members, and otherwise 0."""
 
     def object_digest(self) -> bytes:
         """Return a hash of the object alone, which a group restored from a backup shares."""

@@ -10,8 +10,8 @@ from rayraft.ray.process.hosting.handle import HostedNode
 def call_node(node: Any, operation: str, *arguments: Any) -> Any:
     """Call a public method of `NodeService` through the handle ``node``, and return the object reference.
 
-    This reaches the code that the process runs, whichever version created its actor. First check that
-    `NodeReport.protocol` is at least the operation's threshold in `rayraft.ray.wire`.
+    This reaches the code that the process runs, whichever version created its actor. For an operation that the
+    previous release lacks, first check `NodeReport.protocol` (`rayraft.ray.wire`).
     """
     if isinstance(node, HostedNode):
         return getattr(node, operation).remote(*arguments)

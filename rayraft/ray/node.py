@@ -115,12 +115,6 @@ class Node:
     def which_ended(self, processes: Collection[str]) -> dict[str, bool | None]:
         return self.service.which_ended(processes)
 
-    def silent_processes(self) -> dict[str, float]:
-        return self.service.silent_processes()
-
-    def processes_ended(self, processes: Collection[str]) -> None:
-        self.service.processes_ended(processes)
-
     def campaign(self) -> None:
         self.service.campaign()
 

@@ -1,21 +1,14 @@
 """Encode messages and requests as Ray call arguments, and define the protocol versions.
 
-| Protocol | Adds |
-| --- | --- |
-| 10 | The oldest that this version is compatible with |
-| 11 | Archives |
-| 12 | Verified moves between shards, holds on poison commands, and classes packed with successors |
-| 13 | `call_node`, the `Extension` message, snapshots before a stop, and bootstrap from one node's initial state |
-| 14 | The manifest of a sharded object, and shard IDs |
-| 15 | Async and waiting methods, idempotency keys, locks in the state, and large frames in pieces |
-| 16 | Events that the supervisor records on the nodes, and the `Basis` of a membership change |
+A release works with the peers of the previous release only. Protocol 16 is that of rayraft 1.3.
 
-To extend the protocol, raise `PROTOCOL_VERSION`, add a threshold below, and use one of these:
+To extend the protocol, raise `PROTOCOL_VERSION`, check the peer's version before you use the addition, and delete that
+check when `OLDEST_PROTOCOL` reaches it. An addition is one of these:
 
 - A node operation is a method of `NodeService`, called with `rayraft.ray.dispatch.call_node`.
 - A message between nodes is a kind of `rayraft.raft.types.Extension`, with an entry in `Replica.extension_handlers`.
 
-The following encodings reuse a slot that means something else. Released versions depend on them. Add no more.
+The following encodings reuse a slot that means something else. Peers of 1.3 depend on them. Add no more.
 
 | Looks like | Is | Where |
 | --- | --- | --- |
@@ -41,18 +34,7 @@ from rayraft.util import buffers
 # whenever nodes of two versions could disagree on the meaning of a message or the effect of a command. If clients
 # are affected, also raise `rayraft.gateway.handshake.PARTY`.
 PROTOCOL_VERSION = 16
-ARCHIVE_PROTOCOL = 11  # the first version whose nodes can archive
-MOVE_PROTOCOL = 12  # the first version whose nodes verify a move between shards
-HOLD_PROTOCOL = 12  # the first version whose nodes obey a hold
-SUCCESSORS_PROTOCOL = 12  # the first version whose nodes can load a class that is packed with successors
-DISPATCH_PROTOCOL = 13  # the first version whose nodes accept `call_node`
-EXTENSION_PROTOCOL = 13  # the first version whose nodes can decode an `Extension`
-STOP_SNAPSHOT_PROTOCOL = 13  # the first version whose nodes hold commands for a snapshot before a stop
-MANIFEST_PROTOCOL = 14  # the first version whose nodes store the manifest of a sharded object
-COLD_START_PROTOCOL = 14  # the first version whose nodes wait for every peer that `start` has found
-ACTOR_PROTOCOL = 15  # the first version whose nodes run async and waiting methods
-EVENTS_PROTOCOL = 16  # the first version whose nodes accept `record_events`
-OLDEST_PROTOCOL = 10
+OLDEST_PROTOCOL = 16
 # Ray inlines arguments smaller than 100 KiB. Larger ones go through the object store.
 MAX_INLINE_BYTES = 96 << 10
 

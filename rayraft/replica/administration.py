@@ -39,7 +39,7 @@ class ChangeMembers(msgspec.Struct, frozen=True, tag=1):
 
     changes: list[MembershipChange]
     members: list[NodeId] = []  # the request is rejected unless all of these nodes are members
-    basis: Basis | None = None  # it is rejected unless this is the membership; leaders before protocol 16 ignore this
+    basis: Basis | None = None  # it is rejected unless this is the membership
 
     def check_conditions(self, configuration: Configuration) -> None:
         """Raise ProposalRefused unless this request may change ``configuration``, the newest in the leader's log."""
@@ -57,12 +57,6 @@ class PreferLeaders(msgspec.Struct, frozen=True, tag=2):
 
 class TransferLeadership(msgspec.Struct, frozen=True, tag=3):
     target: NodeId
-
-
-class RepairEntry(msgspec.Struct, frozen=True, tag=4):
-    """A repair without a hold, as clients before protocol 12 request it. It is always refused."""
-
-    repair: Repair
 
 
 class TryAgain(msgspec.Struct, frozen=True, tag=5):
@@ -91,7 +85,7 @@ class ReleaseHold(msgspec.Struct, frozen=True, tag=8):
 
 
 HoldRequest: TypeAlias = PlaceHold | CommitRepair | ReleaseHold
-AdminRequest: TypeAlias = ChangeMembers | PreferLeaders | TransferLeadership | RepairEntry | TryAgain | HoldRequest
+AdminRequest: TypeAlias = ChangeMembers | PreferLeaders | TransferLeadership | TryAgain | HoldRequest
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[AdminRequest] = msgspec.msgpack.Decoder(AdminRequest)
@@ -147,8 +141,6 @@ class AdminRequestHandler:
             if not self._raft.is_leader:
                 raise NotLeader(self._raft.leader)
             return self._place_hold(request.index) if isinstance(request, PlaceHold) else self._end_hold(request)
-        if isinstance(request, RepairEntry):
-            raise ProposalRefused("this client cannot repair the group safely: install the nodes' version of rayraft")
         if isinstance(request, TryAgain):
             if not self._applier.allow_retry(request.index):
                 raise ProposalRefused(f"this node is not stuck at entry {request.index}")

@@ -1,4 +1,4 @@
-"""The steps that read and change an object's manifest, and that give one to an object from an earlier release."""
+"""The steps that read and change an object's manifest, and that give one to stored objects that lack it."""
 
 from __future__ import annotations
 
@@ -8,19 +8,13 @@ from typing import Any, NamedTuple, TypeAlias
 
 from msgspec import structs
 
-from rayraft.errors import BadCall, LostDisk, WrongDirectory
+from rayraft.errors import LostDisk, WrongDirectory
 from rayraft.machine.sharding.commands import DESCRIBE_SHARD, IDENTIFY_SHARD, MANIFEST, ROUTING_TABLE
 from rayraft.machine.sharding.manifest import ObjectManifest, Phase, decode_manifest, encode_manifest
 from rayraft.machine.sharding.routing_table import decode_table
 from rayraft.sharding.operations import Plan, ShardCommand
 
 NewId: TypeAlias = Callable[[], str]
-
-
-class SupportsManifest(NamedTuple):
-    """Ask whether every member of these shards is known to apply the manifest's commands. The result is a bool."""
-
-    groups: range
 
 
 class ShardIdentity(NamedTuple):
@@ -37,20 +31,13 @@ def random_id() -> str:
 
 
 def read_manifest() -> Plan[ObjectManifest | None]:
-    """Return the manifest, or None if there is none. This is safe on nodes of any release."""
-    try:
-        data = yield ShardCommand(0, MANIFEST, (), is_query=True)
-    except BadCall:  # the leader runs an earlier release
-        return None
+    """Return the manifest, or None if there is none."""
+    data = yield ShardCommand(0, MANIFEST, (), is_query=True)
     return decode_manifest(data) if data else None
 
 
-def read_identity(number: int) -> Plan[ShardIdentity | None]:
-    """Return a shard's identity, or None if its leader runs a release that cannot report it."""
-    try:
-        return ShardIdentity(*(yield ShardCommand(number, DESCRIBE_SHARD, (), is_query=True)))
-    except BadCall:
-        return None
+def read_identity(number: int) -> Plan[ShardIdentity]:
+    return ShardIdentity(*(yield ShardCommand(number, DESCRIBE_SHARD, (), is_query=True)))
 
 
 def swap_manifest(manifest: ObjectManifest, **changes: Any) -> Plan[ObjectManifest]:
@@ -67,17 +54,15 @@ def identify_shard(manifest: ObjectManifest, number: int, new_id: NewId = random
     return str(shard_id)
 
 
-def ensure_manifest(initial_shards: int, new_id: NewId = random_id) -> Plan[ObjectManifest | None]:
+def ensure_manifest(initial_shards: int, new_id: NewId = random_id) -> Plan[ObjectManifest]:
     """Return the manifest, after creating it and recording the IDs of new shards if necessary.
 
-    All shards of the routing table must be running and assigned. While a member may run an earlier release, nothing is
-    stored, so the result may be None. Raises LostDisk or WrongDirectory if a shard is not this object's.
+    All shards of the routing table must be running and assigned. Raises LostDisk or WrongDirectory if a shard is not
+    this object's.
     """
     while (manifest := (yield from read_manifest())) is None or not all(manifest.shard_ids):
-        count = len(manifest.shard_ids) if manifest else (yield from read_shard_count(initial_shards))
-        if not (yield SupportsManifest(range(count))):
-            break
         if manifest is None:
+            count = yield from read_shard_count(initial_shards)
             yield from _migrate(count, initial_shards, new_id)
             continue
         shard_ids = []
@@ -96,7 +81,8 @@ def read_shard_count(initial_shards: int) -> Plan[int]:
 def _migrate(count: int, initial_shards: int, new_id: NewId) -> Plan[None]:
     """Store the first manifest, but only if the object is whole."""
     for number in range(count):
-        if (identity := (yield from read_identity(number))) is None or not identity.initial_shards:
+        identity = yield from read_identity(number)
+        if not identity.initial_shards:
             raise LostDisk(
                 f"shard {number} has never been part of this object, so its keys would be missing. Attach its current "
                 "disks, or restore the whole object from a backup"

@@ -19,7 +19,6 @@ from rayraft.machine.sharding.routing_table import Table, decode_table, encode_t
 from rayraft.sharding.attributes import attribute_obstacle, seed_shard, survey_shards
 from rayraft.sharding.manifest import (
     NewId,
-    SupportsManifest,
     ensure_manifest,
     identify_shard,
     random_id,
@@ -49,7 +48,7 @@ HOLD_POLL_SECONDS: Final = 0.05
 MAX_MOVE_ATTEMPTS: Final = 5  # in a row, if rows keep changing during the copy
 MAX_SURVEYS: Final = 3  # settings differ between shards while a command to all of them is under way
 
-ReshardPlan: TypeAlias = Generator[ShardCommand | StartShards | SupportsManifest | Pause, Any, Table]
+ReshardPlan: TypeAlias = Generator[ShardCommand | StartShards | Pause, Any, Table]
 ProgressCallback: TypeAlias = Callable[[Table], None]
 
 
@@ -110,7 +109,8 @@ def reshard_concurrently(
     begun = clock()
     table = yield from _read_table(initial_shards)
     latency = clock() - begun
-    is_unsharded = (identity := (yield from read_identity(0))) is not None and not identity.initial_shards
+    identity = yield from read_identity(0)
+    is_unsharded = not identity.initial_shards
     if is_unsharded and groups == 1:
         return table
     on_phase("checking the class")

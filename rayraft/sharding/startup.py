@@ -31,7 +31,6 @@ from rayraft.sharding.layout import ShardLayout
 from rayraft.sharding.manifest import (
     NewId,
     ShardIdentity,
-    SupportsManifest,
     check_assignment,
     ensure_manifest,
     foreign_shard_error,
@@ -139,7 +138,7 @@ def _assign_first_shard(request: StartRequest, first: OpenedShard) -> Plan[int]:
     """Return the number of shards at bootstrap, or 0 for a group that stays unsharded."""
     name = request.layout.name
     identity = ShardIdentity(0, 0) if first.is_new else (yield from read_identity(0))
-    if identity is not None and identity.initial_shards:
+    if identity.initial_shards:
         check_assignment(identity, 0, identity.initial_shards)
         return identity.initial_shards
     if request.has_shard_directories and request.layout.is_root:
@@ -153,14 +152,13 @@ def _assign_first_shard(request: StartRequest, first: OpenedShard) -> Plan[int]:
         count, phase = 1, Phase.RESTORING  # the group holds every key
     elif request.layout.is_root:
         raise not_sharded_error(name, request.shards)
-    elif identity is not None and first.is_seeded:
+    elif first.is_seeded:
         raise WrongDirectory(_unfinished_restore_message(name))
-    elif identity is not None and request.shards is None:
+    elif request.shards is None:
         raise BadConfiguration(f"the first start of {name!r} has not finished. Start it again with the same shards=")
     else:
         count, phase = request.shards or 1, Phase.CREATING
-    if identity is not None and (yield SupportsManifest(range(1))):
-        yield from swap_manifest(ObjectManifest(object_id=request.new_id(), phase=phase, shard_ids=("",) * count))
+    yield from swap_manifest(ObjectManifest(object_id=request.new_id(), phase=phase, shard_ids=("",) * count))
     return (yield from _assign(0, count)).initial_shards
 
 
@@ -202,7 +200,7 @@ def _verify_shards(numbers: Iterable[int], first: OpenedShard, initial_shards: i
     manifest = yield from read_manifest()  # another process may have finished the creation meanwhile
     for number in numbers:
         identity = yield from read_identity(number)
-        if identity is None or (not identity.initial_shards and _may_bootstrap(manifest, first)):
+        if not identity.initial_shards and _may_bootstrap(manifest, first):
             identity = yield from _assign(number, initial_shards)
         if not identity.initial_shards or (_listed_id(manifest, number) and not identity.shard_id):
             raise LostDisk(
@@ -232,10 +230,9 @@ def _restore(request: StartRequest, initial_shards: int) -> Plan[None]:
     """Seed the other shards. The copy gets a new object ID, so that its shards cannot be mixed with the original's."""
     source, table = (yield from read_manifest()), (yield from _read_table(initial_shards))
     _check_backup_is_whole(request, table)
-    numbers, object_id, manifest = range(len(table.joined)), request.new_id(), source
-    if source is None and (yield SupportsManifest(range(1))):
-        manifest = ObjectManifest(object_id="", phase=Phase.RESTORING, shard_ids=())
-    while manifest is not None and manifest.object_id != object_id:
+    numbers, object_id = range(len(table.joined)), request.new_id()
+    manifest = source or ObjectManifest(object_id="", phase=Phase.RESTORING, shard_ids=())
+    while manifest.object_id != object_id:
         manifest = yield from swap_manifest(
             manifest, object_id=object_id, phase=Phase.RESTORING, shard_ids=("",) * len(numbers), restore_to=0
         )
@@ -243,14 +240,14 @@ def _restore(request: StartRequest, initial_shards: int) -> Plan[None]:
     if any(shard.stuck_table is not None for shard in others):
         yield ReconcileClass()
     for number in numbers:
-        identity = (yield from read_identity(number)) or (yield from _assign(number, initial_shards))
+        identity = yield from read_identity(number)
         if identity[:2] != (number, initial_shards) or _describe_mismatch(source, identity):
             raise _bad_source_error(request, f"its shard {number} does not belong to the same object as its shard 0")
         if identity.object_id:
             yield ShardCommand(number, IDENTIFY_SHARD, (object_id, identity.shard_id, identity.object_id))
     yield from _check_alignment(table, initial_shards)
     manifest = yield from ensure_manifest(initial_shards, request.new_id)
-    while manifest is not None and manifest.phase is Phase.RESTORING and not manifest.restore_to:
+    while manifest.phase is Phase.RESTORING and not manifest.restore_to:
         manifest = yield from swap_manifest(manifest, restore_to=request.shards or table.groups)
     yield AssignLeaders(of_all=True)
     yield ReconcileClass()

@@ -19,7 +19,6 @@ from rayraft.machine.sharding.manifest import ObjectManifest
 from rayraft.machine.sharding.rollout import Rollout, rollout_of, with_rollout
 from rayraft.sharding.manifest import (
     NewId,
-    SupportsManifest,
     ensure_manifest,
     random_id,
     read_identity,
@@ -128,9 +127,7 @@ def upgrade(new: NewClass, new_id: NewId = random_id, addressed: int | None = No
         if not (new.edits_stored_classes or rollout.is_repair) and all(new.code.matches(each.code) for each in shards):
             return (yield from finish_upgrade(new_id))
         rollout = structs.replace(rollout, migrated=tuple(range(len(shards))))
-    if manifest or pending or (rollout.is_repair and (yield SupportsManifest(range(len(shards))))):
-        return (yield from _roll_out(shards, with_rollout(new.packed, rollout)))
-    return (yield from _upgrade_older_nodes(shards, new.packed, rollout.migrated))
+    return (yield from _roll_out(shards, with_rollout(new.packed, rollout)))
 
 
 def finish_upgrade(new_id: NewId = random_id) -> Plan[int]:
@@ -187,24 +184,11 @@ def _roll_out(shards: Sequence[ShardClass], packed: bytes, *, is_committed: bool
     return rollout.version
 
 
-def _upgrade_older_nodes(shards: Sequence[ShardClass], packed: bytes, migrated: Collection[int]) -> Plan[int]:
-    """Upgrade nodes that would ignore a rollout. If this stops halfway, `_shards_behind` finds the rest."""
-    tried, versions = {}, list[int]()
-    for number in sorted({*range(len(shards))} - {*migrated}):
-        tried[number] = yield TryUpgrade(number, packed)
-    for number, each in tried.items():
-        try:
-            versions.append((yield ApplyUpgrade(number, shards[number].version, each)))
-        except UpgradeFailed as error:
-            raise (_unfinished_error(max(versions), str(error)) if versions else error) from None
-    return max([_newest(shards).version, *versions])
-
-
 def _manifest(shards: Sequence[ShardClass], new_id: NewId) -> Plan[ObjectManifest | None]:
     if any(each.is_stuck for each in shards):
         return None if shards[0].is_stuck else (yield from read_manifest())
     identity = yield from read_identity(0)
-    return (yield from ensure_manifest(identity.initial_shards, new_id)) if identity else None
+    return (yield from ensure_manifest(identity.initial_shards, new_id))
 
 
 def _record_outcome(version: int, error: str = "") -> Plan[None]:

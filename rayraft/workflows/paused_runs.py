@@ -5,17 +5,13 @@ from __future__ import annotations
 from rayraft.client.handle import Handle, Method
 from rayraft.client.process.identity import has_exited
 from rayraft.client.waiting import LazyCall, WaitGenerator
-from rayraft.errors import BadCall
 from rayraft.machine.coordination.runs import RUNS
 from rayraft.machine.paused_runs import COUNT_PAUSED_RUNS, PAUSE_RUNS, RESUME_RUNS
 from rayraft.workflows.engine.runtime import backend_for
 
 
 def count_paused(coordinator: Handle, prefix: str = "") -> WaitGenerator[int]:
-    try:
-        return int((yield LazyCall(Method(coordinator, COUNT_PAUSED_RUNS, is_command=False), prefix)))
-    except BadCall:  # nodes of earlier versions pause nothing
-        return 0
+    return int((yield LazyCall(Method(coordinator, COUNT_PAUSED_RUNS, is_command=False), prefix)))
 
 
 def reassign_inherited_runs(coordinator: Handle) -> WaitGenerator[None]:

@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from rayraft.sharding.manifest import SupportsManifest
 from rayraft.sharding.operations import ShardCommand, run_plan
 from rayraft.sharding.upgrading import ReadClasses, upgrade
 from tests.applications.classes.base import Tenants
@@ -27,8 +26,6 @@ def execute(shards: Shards, operation: Any) -> Any:
     match operation:
         case ReadClasses():
             return [shard_class(machine) for machine in shards.machines[: shards.table.groups]]
-        case SupportsManifest():
-            return True
         case ShardCommand(number, method, args, is_query):
             return (ask if is_query else run)(shards.machines[number], method, *args)
     return execute_on(shards.machines[operation.group], operation)

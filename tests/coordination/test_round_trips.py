@@ -9,7 +9,6 @@ import pytest
 from msgspec import msgpack
 
 import rayraft
-from rayraft.client.endpoints import ReplyCallback
 from rayraft.coordination import mailbox, tasks
 from rayraft.machine.api.change_feed import Poll, encode
 from rayraft.machine.wire.spare_polls import decode_any_poll
@@ -61,22 +60,6 @@ def test_waiting_workers_in_one_process_receive_jobs_without_an_extra_round_trip
             poll(*request)
         assert [(job.value, job.done()) for job in taken] == [(number, True) for number in range(WORKERS)]
         group.do(group.replica._watch_handler.check)
-
-
-def test_workers_still_receive_jobs_from_an_older_node_that_ignores_extra_long_polls(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    with solo() as group:
-        poll = group.poll
-
-        def drop_unknown_fields(node: int, request: bytes, done: ReplyCallback) -> None:
-            poll(node, encode(msgpack.decode(request, type=Poll)), done)
-
-        monkeypatch.setattr(group, "poll", drop_unknown_fields)
-        jobs, workers = block_workers(group, monkeypatch)
-        assert spare_polls(group) == 0
-        jobs.put_many(range(WORKERS))
-        assert [worker.result().value for worker in workers] == list(range(WORKERS))
 
 
 def test_slow_network_round_trip_does_not_expire_a_prefetched_job(monkeypatch: pytest.MonkeyPatch) -> None:

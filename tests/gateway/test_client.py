@@ -19,7 +19,6 @@ import rayraft
 from rayraft.client.handle import is_same_group
 from rayraft.connecting import remote
 from rayraft.gateway import connection, protocol
-from rayraft.links.handshake import LinkParty
 from rayraft.testing import Sandbox
 from tests.gateway.support import TOKEN, WAIT_TIMEOUT, SandboxDirectory, Served
 from tests.soak import Seeds
@@ -39,17 +38,14 @@ def run_client(served: Served, program: str) -> str:
     return subprocess.check_output([sys.executable, "-c", prelude + program], env=environment, text=True)
 
 
-@pytest.mark.parametrize("newest", [1, 2])
-def test_large_calls_keep_their_order_with_either_protocol(
-    served: Served, monkeypatch: pytest.MonkeyPatch, newest: int
-) -> None:
-    monkeypatch.setattr("rayraft.gateway.handshake.PARTY", LinkParty(1, newest))
+def test_large_calls_keep_their_order(served: Served) -> None:
     kv, large = served.connect(), os.urandom(3 << 20)
     for call in [kv.put.remote("k", large), kv.put.remote("k", "last"), kv.put.remote("large", large)]:
         call.result(WAIT_TIMEOUT)
     assert (kv.get("k"), kv.get("large")) == ("last", large)
     [relay] = served.gateway._relays
-    assert bool(relay.link._reader.pieces.received_count) == bool(relay.link._reader.delivered_pieces) == (newest == 2)
+    assert relay.link._reader.pieces.received_count
+    assert relay.link._reader.delivered_pieces
 
 
 def test_commands_queries_batches_and_traces_work_through_a_gateway(served: Served) -> None:

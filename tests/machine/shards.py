@@ -12,7 +12,6 @@ from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.sharding.commands import ASSIGN_SHARD, ROUTING_TABLE
 from rayraft.machine.sharding.routes import HASH_SLOT_COUNT, slot_for_key
 from rayraft.machine.sharding.routing_table import SLOT_IN_TRANSIT, Table
-from rayraft.sharding.manifest import SupportsManifest
 from rayraft.sharding.operations import Concurrently, Operation, ShardCommand, StartShards, Steps
 from rayraft.sharding.resharding import abort_move, decode_stored_table, reshard_concurrently
 from tests.machine.support import ask, restored, run, saved
@@ -73,9 +72,7 @@ class Shards:
     def _drive(self, plan: Steps[Table]) -> Iterator[ShardCommand]:
         return drive(plan, self._execute)
 
-    def _execute(self, operation: Operation | SupportsManifest) -> Any:
-        if isinstance(operation, SupportsManifest):
-            return True
+    def _execute(self, operation: Operation) -> Any:
         if isinstance(operation, StartShards):
             self.machines += [ObjectMachine(self.cls) for _ in range(len(self.machines), operation.groups.stop)]
         elif isinstance(operation, Concurrently):

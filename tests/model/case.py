@@ -16,7 +16,6 @@ from rayraft.machine.sharding.commands import ASSIGN_SHARD
 from rayraft.machine.sharding.routes import slot_for_key
 from rayraft.machine.sharding.routing_table import SLOT_IN_TRANSIT, Table
 from rayraft.machine.sharding.shard import Elsewhere
-from rayraft.sharding.manifest import SupportsManifest
 from rayraft.sharding.operations import Concurrently, Operation, ShardCommand, StartShards, Steps
 from rayraft.sharding.resharding import abort_move, decode_stored_table, reshard_concurrently
 from tests.machine.shards import drive
@@ -317,7 +316,7 @@ class Case(SeededCase):
             return results
         while isinstance(operation, StartShards) and len(self._groups) < operation.groups.stop:
             self._groups.append(Group(self._rng, self._initial_class))
-        return isinstance(operation, SupportsManifest)
+        return None
 
     def _begin_reshard(self) -> None:
         self._begin(self._reshard(self._draw_shard_count()))

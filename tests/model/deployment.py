@@ -13,7 +13,6 @@ from rayraft.machine.sharding.rollout import for_single_group
 from rayraft.machine.sharding.routing_table import Table
 from rayraft.sharding import resharding, startup, upgrading
 from rayraft.sharding.layout import ShardLayout
-from rayraft.sharding.manifest import SupportsManifest
 from rayraft.sharding.operations import Concurrently, Pause, ShardCommand, StartShards
 from rayraft.sharding.startup import AssignLeaders, OpenedShard, OpenShards, ReconcileClass, Reshard, StartRequest
 from rayraft.sharding.upgrading import AbortMove, ApplyUpgrade, NewClass, ReadClasses, ShardClass, TryUpgrade
@@ -152,8 +151,8 @@ class Deployment:
                 return self.shard(number).upgrade(replaces, packed)
             case StartShards(numbers):
                 return [self._open(number, False, None) for number in numbers]
-            case SupportsManifest() | AssignLeaders() | Pause():
-                return True
+            case AssignLeaders() | Pause():
+                return None
         raise TypeError(f"the model cannot execute {operation!r}")
 
     def _open(self, number: int, is_listed: bool, seed: Snapshot | None) -> OpenedShard:

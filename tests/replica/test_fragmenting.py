@@ -7,7 +7,6 @@ import os
 import threading
 from typing import Any
 
-import msgspec
 import pytest
 
 from rayraft import BadCall, KeyValue, command
@@ -15,7 +14,7 @@ from rayraft.errors import StorageError
 from rayraft.machine import calls, objects
 from rayraft.machine.objects import UPGRADE_COMMAND
 from rayraft.machine.wire.fragments import Reassembly
-from rayraft.machine.wire.requests import Fragment, Status, encode_batch
+from rayraft.machine.wire.requests import Fragment, Status
 from rayraft.raft.types import AnyMessage, AppendEntries, Heartbeat, HeartbeatResponse
 from rayraft.replica import Replica, fragmenting
 from rayraft.replica.keepalive import Keepalive
@@ -189,11 +188,6 @@ def test_forked_snapshot_does_not_see_the_next_request() -> None:
     os.close(announce)
     os.close(overwritten)
     assert os.waitpid(child, 0)[1] == 0
-
-
-def test_older_versions_cannot_decode_a_fragment() -> None:
-    with pytest.raises(msgspec.ValidationError):
-        msgspec.msgpack.decode(encode_batch((0, Fragment(0, 2, b"a"))), type=tuple[int, list[bytes]])
 
 
 def test_restore_replaces_the_incomplete_request() -> None:

@@ -8,13 +8,11 @@ from typing import Any
 
 import pytest
 
-from rayraft.errors import BadCall, BadConfiguration, DamagedBackup, LostDisk, NoSuchGroup, WrongDirectory
+from rayraft.errors import BadConfiguration, DamagedBackup, LostDisk, NoSuchGroup, WrongDirectory
 from rayraft.machine.objects import ObjectMachine
-from rayraft.machine.sharding.commands import DESCRIBE_SHARD, IDENTIFY_SHARD, MANIFEST
+from rayraft.machine.sharding.commands import ASSIGN_SHARD, DESCRIBE_SHARD, IDENTIFY_SHARD
 from rayraft.machine.sharding.manifest import ObjectManifest, Phase, decode_manifest
 from rayraft.sharding.layout import ShardLayout
-from rayraft.sharding.manifest import SupportsManifest
-from rayraft.sharding.operations import ShardCommand
 from rayraft.sharding.startup import OpenedShard, OpenShards, Reshard, StartRequest, check_complete, start_shards
 from tests.machine.shards import Shards
 from tests.machine.support import ask, restored, run, saved
@@ -26,10 +24,9 @@ KEYS = [f"key-{number}" for number in range(12)]
 class Store(Shards):
     """``machines`` stands for the disks. Only trailing shards can be missing."""
 
-    def __init__(self, *, is_root: bool = False, is_current: bool = True) -> None:
+    def __init__(self, *, is_root: bool = False) -> None:
         super().__init__(Diary, 0)
         self.layout, self.is_seeded = ShardLayout("diary", is_root), False
-        self.is_leader_current = self.are_all_current = is_current
         self._backup: Sequence[bytes] = ()
 
     def starting(self, shards: int | None = None, backup: Sequence[bytes] = ()) -> Any:
@@ -73,14 +70,8 @@ class Store(Shards):
                     yield operation
                     opened.append(self._open(number, is_listed))
                 return opened
-            case SupportsManifest():
-                return self.are_all_current
             case Reshard(shards):
                 return (yield from self.steps(shards, 1 << 20))
-            case ShardCommand(_, method, _, is_query) if method in (MANIFEST, IDENTIFY_SHARD, DESCRIBE_SHARD):
-                assert is_query or self.are_all_current, "an older node would diverge"
-                if not self.is_leader_current:
-                    raise BadCall(method)
         return (yield from super()._execute(operation))
 
     def _open(self, number: int, is_listed: bool) -> OpenedShard:
@@ -99,9 +90,14 @@ def is_killed(steps: Any, step: int) -> bool:
 
 def stored_by(*, is_current: bool, shards: int = 2) -> Store:
     """Return an object that today's nodes run, and that this or an earlier release has written."""
-    store = Store(is_current=is_current).start(shards).fill()
-    store.is_leader_current = store.are_all_current = True
-    return store
+    if is_current:
+        return Store().start(shards).fill()
+    store = Store()  # without a manifest or IDs
+    store.machines += [ObjectMachine(Diary) for _ in range(shards)]
+    store.initial_count = shards
+    for number, machine in enumerate(store.machines):
+        run(machine, ASSIGN_SHARD, number, shards)
+    return store.fill()
 
 
 def test_group_that_is_never_sharded_stores_nothing() -> None:
@@ -158,15 +154,6 @@ def test_earlier_incarnation_of_a_shard_is_refused() -> None:
     run(store.machines[1], IDENTIFY_SHARD, object_id, "earlier", object_id)
     with pytest.raises(WrongDirectory, match="has the ID earlier"):
         store.start()
-
-
-def test_object_is_migrated_only_after_its_last_old_node_has_restarted() -> None:
-    store = Store(is_current=False).start(2).fill().start()
-    store.is_leader_current = True
-    assert store.start().manifest is None
-    store.are_all_current = True
-    store.start().restart()
-    store.check(2)
 
 
 def test_group_sharded_online_resumes_with_its_original_or_current_count() -> None:

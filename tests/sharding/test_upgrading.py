@@ -17,7 +17,7 @@ from rayraft.machine.sharding.commands import ASSIGN_SHARD, FINISH_MOVES, ROUTIN
 from rayraft.machine.sharding.manifest import decode_manifest
 from rayraft.machine.sharding.rollout import for_single_group
 from rayraft.machine.sharding.routing_table import Table, decode_table, encode_table
-from rayraft.sharding.manifest import SupportsManifest, ensure_manifest
+from rayraft.sharding.manifest import ensure_manifest
 from rayraft.sharding.operations import Plan, ShardCommand
 from rayraft.sharding.upgrading import AbortMove, ApplyUpgrade, ReadClasses, finish_upgrade, upgrade
 from tests.machine.shards import Shards, drive
@@ -55,9 +55,9 @@ EUROS, CENTS, CORRECTED, MILLS = bank(1), bank(100, 100), bank(100, 100, accepts
 
 
 class Banks:
-    def __init__(self, cls: type = EUROS, *, is_current: bool = True) -> None:
+    def __init__(self, cls: type = EUROS) -> None:
         self.machines = [ObjectMachine(cls) for _ in range(3)]
-        self.is_current, self.stuck = is_current, set[int]()
+        self.stuck = set[int]()
         for number, machine in enumerate(self.machines):
             run(machine, ASSIGN_SHARD, number, 3)
         self.run(ensure_manifest(3))
@@ -67,8 +67,6 @@ class Banks:
         match operation:
             case ReadClasses():
                 return [shard_class(each, number in self.stuck) for number, each in enumerate(self.machines)]
-            case SupportsManifest():
-                return self.is_current
             case AbortMove():
                 assert not self.stuck
                 return None
@@ -109,9 +107,8 @@ class Banks:
 
     def check(self, version: int) -> None:
         assert [(each.version, ask(each, "euros")) for each in self.machines] == [(version, 5)] * 3
-        if self.is_current:
-            manifest = decode_manifest(self.machines[0].services.shard.manifest)
-            assert (manifest.class_version, manifest.is_upgrading, manifest.upgrade_error) == (version, False, "")
+        manifest = decode_manifest(self.machines[0].services.shard.manifest)
+        assert (manifest.class_version, manifest.is_upgrading, manifest.upgrade_error) == (version, False, "")
 
 
 def test_upgrade_of_a_single_group_is_refused_if_a_reshard_has_overtaken_it() -> None:
@@ -131,9 +128,8 @@ def test_failed_dry_run_on_the_last_shard_changes_none() -> None:
 
 
 @pytest.mark.parametrize("step", range(1, STEPS + 1))
-@pytest.mark.parametrize("is_current", [True, False])
-def test_second_upgrader_overtakes_the_first_at_any_step(step: int, is_current: bool) -> None:
-    banks = Banks(is_current=is_current)
+def test_second_upgrader_overtakes_the_first_at_any_step(step: int) -> None:
+    banks = Banks()
     list(islice(first := banks.steps(CENTS), step))
     banks.upgrade(CENTS)
     banks.check(1)
@@ -170,13 +166,12 @@ def test_next_upgrade_finishes_the_interrupted_one_first() -> None:
     banks.check(2)
 
 
-@pytest.mark.parametrize(("is_current", "version"), [(True, 2), (False, 1)])
-def test_corrected_migration_skips_the_migrated_shards(is_current: bool, version: int) -> None:
-    banks = Banks(is_current=is_current)
+def test_corrected_migration_skips_the_migrated_shards() -> None:
+    banks = Banks()
     banks.fail_on_second_shard()
     for _ in range(2):
         banks.upgrade(CORRECTED)
-        banks.check(version)
+        banks.check(2)
 
 
 @pytest.mark.parametrize(("cls", "version"), [(CENTS, 1), (CORRECTED, 2)])

@@ -22,7 +22,6 @@ from rayraft.machine.calls import encode_call, unwrap_result
 from rayraft.machine.sharding.routes import slot_for_key
 from rayraft.machine.sharding.routing_table import Table
 from rayraft.machine.wire.requests import Consistency, RequestKey
-from rayraft.sharding.manifest import SupportsManifest
 from rayraft.sharding.operations import Pause, ShardCommand, StartShards
 from rayraft.sharding.resharding import ReshardPlan, decode_stored_table, reshard
 
@@ -183,8 +182,6 @@ class Resharder:
             scheduler.after(operation.seconds, partial(proceed, None))
         elif isinstance(operation, StartShards):
             proceed(None)
-        elif isinstance(operation, SupportsManifest):
-            proceed(True)
         else:
             self._sessions[operation.group].world.on_operator_request(self._number)
             self._sessions[operation.group].send(operation, proceed)

@@ -12,16 +12,15 @@ from typing import Any
 from rayraft.machine.checks.packages import InstalledPackages
 from rayraft.machine.disk.disk_dict import stored_table_of
 from rayraft.machine.disk.rows import RowStore
-from rayraft.machine.disk.values import is_package_class
 from rayraft.machine.hashing.content import state_content
 
 DIGEST_SCHEME = 3  # increment this whenever `content_digest` changes for any value
 _SCHEME_WITH_PICKLED_ENUMS = 2  # it differs from scheme 3 only where Python pickles enums by name
-UNTAGGED = ""  # rayraft's own classes, and versions that predate tags
-# Replaces `UNTAGGED` for a state with enum members, because untagged nodes may hash them by name.
+UNTAGGED = ""  # rayraft's own classes, and logged digests that predate tags
+# Replaces `UNTAGGED` for a state with enum members, because untagged digests in old logs may hash them by name.
 ENUMS_TAG = f"{DIGEST_SCHEME}:enums"
 FOREIGN_ROWS = "+foreign-rows"  # the suffix of a tag if stored rows were hashed under another tag
-IS_PORTABLE, HAS_ENUMS = 1, 2  # the flags in the last byte of a `tagged_digest`
+HAS_ENUMS = 2  # a flag in the last byte of a `tagged_digest`
 
 
 def tag_of(environment: InstalledPackages | None, scheme: int = DIGEST_SCHEME) -> str:
@@ -41,7 +40,7 @@ def has_foreign_rows(rows: RowStore, saved_tag: str, environment: InstalledPacka
 class UnchangedContent:
     """The stand-in for one digest of rayraft's own classes. It replaces nothing, and only sets ``flags``."""
 
-    flags = IS_PORTABLE
+    flags = 0
 
     def __call__(self, value: Any) -> Any:
         if issubclass(type(value), Enum):
@@ -61,11 +60,9 @@ class TaggedContent(UnchangedContent):
 
     def __call__(self, value: Any) -> Any:
         if (table := stored_table_of(value)) is not None and table.has_version_dependent_hashes:
-            self.flags = HAS_ENUMS if table.has_enums else self.flags & ~IS_PORTABLE
+            if table.has_enums:
+                self.flags = HAS_ENUMS
             return ("rows", table.length) if self._has_foreign_rows else value
-        content, kind = state_content(value), type(value)
-        if issubclass(kind, Enum):
+        if issubclass(type(value), Enum):
             self.flags = HAS_ENUMS
-        elif content is not value or (is_package_class(kind) and kind.__module__ not in ("numpy", "numpy.dtypes")):
-            self.flags &= ~IS_PORTABLE
-        return content
+        return state_content(value)

@@ -17,7 +17,7 @@ from rayraft.archive.records import RecordHeader
 from rayraft.archive.retrying import DEFAULT_PATIENCE_SECONDS, RetryingBucket
 from rayraft.archive.upload.source import ArchiveStatus
 from rayraft.archive.urls import open_bucket
-from rayraft.errors import ArchiveFenced, ArchiveUnavailable, NoQuorum, WrongArchive, WrongVersion
+from rayraft.errors import ArchiveFenced, ArchiveUnavailable, NoQuorum, WrongArchive
 from rayraft.machine.archive_state import ArchiveSettings, Attach, Attachment, encode_control
 from rayraft.machine.calls import decode_node_error
 from rayraft.machine.wire.archived_calls import ArchivedCall, envelop
@@ -28,7 +28,6 @@ from rayraft.ray.admin.group import GroupActors
 from rayraft.ray.discovery.names import SHARD_DIRECTORY_PREFIX, is_shard
 from rayraft.ray.reports import received_reports
 from rayraft.ray.spec import NodeReport, NodeSpec
-from rayraft.ray.wire import ARCHIVE_PROTOCOL
 from rayraft.replica.archiving import RECOVERED_MESSAGE
 from rayraft.storage.guards.identity import Identity, cluster_creation_time
 
@@ -83,11 +82,6 @@ def attach_archive(
     report, status = group.leader_report(seconds_left())
     assert report.identity is not None
     reports = received_reports(group.quick_reports())
-    if old := [node for node, each in reports.items() if each.protocol < ARCHIVE_PROTOCOL]:
-        raise WrongVersion(
-            f"nodes {old} of {group.name!r} run a version of rayraft without archives. Install this version on every "
-            "machine, and call handle.cluster.restart_nodes() first"
-        )
     chain, cluster_id = open_chain(settings.url, patience), report.identity.cluster_id
     previous = status.archive if status.archive is not None and status.archive.url == settings.url else None
     while (head := chain.head()) is None:
@@ -135,7 +129,7 @@ def confirm_archive(group: GroupActors) -> None:
 
 
 def _launch_of(group: GroupActors, leader: NodeReport) -> str:
-    """A node that runs or was created by an older version does not know the launch."""
+    """A node whose spec an older version wrote does not know the launch."""
     return leader.launch or max((each.launch for each in received_reports(group.quick_reports()).values()), default="")
 
 

@@ -120,7 +120,7 @@ def _download_backup(actor: Any, group: str, path: Path, *, is_whole: bool) -> B
                 f"{name!r} has been sharded, so one file would lack keys. Take the backup again with "
                 f"rayraft.connect({name!r}).cluster.backup"
             )
-        if header.group != group and is_shard(header.group):  # sharded online, so the node has `MANIFEST_PROTOCOL`
+        if header.group != group and is_shard(header.group):  # the first shard of a group that was sharded online
             _wait_for(call_node(actor, "backup_accept_shard", ticket))
         with BackupWriter(path) as writer:
             writer.write_header(header)

@@ -93,7 +93,7 @@ log = logging.getLogger("rayraft")
 SHUTDOWN_CATCH_UP_SECONDS = 5.0  # time for lagging nodes to catch up before shutdown
 SHUTDOWN_HOLD_SECONDS = 45.0  # commands wait this long after the snapshot, which covers the release of the archive
 NODE_STOP_TIMEOUT_SECONDS = 10.0  # time allowed for a node to close its disk
-# A pickled handle stores its cluster ID in ``sealed``, under a key that no method has. Older versions would drop a new
+# A pickled handle stores its cluster ID in ``sealed``, under a key that no method has. Nodes of 1.3 would drop a new
 # field, so replicas that store a handle would diverge during a rolling upgrade.
 _CLUSTER_ID_KEY = "#cluster"
 
@@ -149,7 +149,6 @@ class Cluster(GroupActors):
     def __init__(self, name: str, handles: Mapping[NodeId, Any] | None = None, binding: Binding | None = None) -> None:
         super().__init__(name, handles, binding)
         self.found: Found | None = None  # the result of `rayraft.start`; None after `connect`
-        self.protocol = 0  # the newest node's protocol version; set when a handle is created
         self.commands = self.queries = frozenset[str]()
         self.sealed: SealedArguments = {}
         self._client_closers: list[Callable[[], None]] = []
@@ -478,8 +477,13 @@ class Cluster(GroupActors):
                         f"no node of {self._name!r} can report its archive, so nothing is uploaded before it shuts "
                         "down. If it has an archive, keep its disks, and start it again to upload the rest"
                     )
-        except (ArchiveFenced, BadConfiguration, WrongVersion):  # this group cannot extend the archive
+        except (ArchiveFenced, BadConfiguration):  # this group cannot extend the archive
             pass
+        except WrongVersion:
+            log.warning(
+                f"{self._name!r} runs an incompatible version of rayraft, so nothing is uploaded before it shuts "
+                "down. If it has an archive, keep its disks, and start it again to upload the rest"
+            )
         except RayraftError as error:
             return error
         return None
@@ -549,7 +553,6 @@ class Cluster(GroupActors):
         newest = newest_class_report(self.quick_reports())
         self._binding.bind_to_running()
         self._update_methods(newest)
-        self.protocol = newest.protocol
         if is_ray_client():
             values.register_ray_client_types()
         if can_pool(self._display_name, config):
@@ -579,7 +582,7 @@ class Passed:
 
     @property
     def _cluster_id(self) -> str:
-        """The ID that the handle is bound to. Empty if an older version made the handle."""
+        """The ID that the handle is bound to. Empty in a handle that an older version stored."""
         return str(next(iter(self.sealed.get(_CLUSTER_ID_KEY, ())), ""))
 
     def passed(self, config: ClientConfig) -> Passed:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-from rayraft.errors import DamagedLog, LostDisk, NoQuorum, RayraftError, ReplayRefused, UpgradeFailed, WrongVersion
+from rayraft.errors import DamagedLog, LostDisk, NoQuorum, RayraftError, ReplayRefused, UpgradeFailed
 from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.code.classes import unpack_class
 from rayraft.machine.wire.requests import Status
@@ -34,7 +34,6 @@ from rayraft.ray.reports import (
     running_replicas,
     status_with_newest_log,
 )
-from rayraft.ray.wire import HOLD_PROTOCOL
 from rayraft.replica.administration import AdminRequest, CommitRepair, ReleaseHold, encode_admin_request
 from rayraft.replica.faults.repair_decision import Goal, RepairStep, RepairVerdict, decide, furthest_stuck
 from rayraft.replica.status import Stuck, repair_key
@@ -206,22 +205,11 @@ def _wait_until_all_stuck(cluster: GroupActors) -> tuple[Stuck, list[NodeId]]:
         if newest is None or stuck is None:
             raise _not_stuck_error(cluster, reports)
         members = [node for node in non_witness_members(newest.configuration) if node in up]
-        _require_hold_protocol(cluster, reports, members)
         waiting = [node for node in members if up[node].stuck is None]
         if members and not waiting:
             return stuck, members
         error = _no_action_error(cluster, stuck, RepairStep(RepairVerdict.NOT_STUCK, waiting), reports)
     raise error
-
-
-def _require_hold_protocol(cluster: GroupActors, reports: Reports, members: list[NodeId]) -> None:
-    if old := [node for node in members if received_reports(reports)[node].protocol < HOLD_PROTOCOL]:
-        raise WrongVersion(
-            f"nothing was changed: node {_join(old)} of {cluster.name!r} runs an older version of rayraft, with which "
-            "a skip or an upgrade could undo an acknowledged command. Move every node to this version first. A "
-            f"rolling restart cannot finish while the group is stuck, so run `rayraft shutdown {cluster.name}` and "
-            "start the group again with this version, which loses no data"
-        )
 
 
 def _repair(

@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from rayraft.errors import NoQuorum, RayraftError
+from rayraft.errors import NoQuorum, RayraftError, WrongVersion
 from rayraft.machine.calls import warn_once
 from rayraft.raft.quorum import majority
 from rayraft.raft.types import NO_NODE, NodeId
@@ -20,14 +20,12 @@ from rayraft.ray.admin.group import GroupActors, serving_leader
 from rayraft.ray.admin.notices import announce
 from rayraft.ray.dispatch import call_node
 from rayraft.ray.reports import Reports, received_reports, running_replicas
-from rayraft.ray.wire import STOP_SNAPSHOT_PROTOCOL
 from rayraft.replica import ReplicaStatus
 from rayraft.replica.faults.early_check import DIVERGENCE_SUBJECT
 from rayraft.replica.snapshots.planned_snapshots import SnapshotProgress
 
 log = logging.getLogger("rayraft")
 STALL_SECONDS = 2.0  # the wait for a report, for an election, and for a node that receives no entries
-MIXED_VERSIONS_SECONDS = 5.0  # their digests may not be comparable, which older nodes do not report
 POLL_SECONDS = 0.02
 # The limits of a wait without a timeout.
 IDLE_SECONDS = 20.0  # for a call, and for the comparison while no node works
@@ -64,6 +62,8 @@ class StopSnapshots:
         try:
             with deadline(timeout_s):
                 problem = self._take(IDLE_SECONDS if self._is_unlimited else timeout_s, nodes, upload)
+        except WrongVersion:  # whose advice is to shut the group down
+            problem = "it runs an incompatible version of rayraft"
         except RayraftError as error:
             problem = str(error)
         statuses = self._final_statuses()
@@ -139,18 +139,10 @@ class StopSnapshots:
         targets = (wanted & healthy) | uploaders
         if not targets:
             return format_node_reasons(self._of_members(failed))
-        involved = targets | {leader.leader}
-        # The nodes whose version of rayraft can hold commands and take a snapshot for a stop.
-        current = {node for node, each in received_reports(reports).items() if each.protocol >= STOP_SNAPSHOT_PROTOCOL}
         if self._hold_s:
-            self._holding = involved & current  # any of them may become the leader
+            self._holding = targets | {leader.leader}  # any of them may become the leader
             self._hold(timeout_s)
-        if involved <= current:
-            failed |= self._record(targets, healthy & current)
-        else:
-            has_mixed_versions = bool(current)
-            seconds = MIXED_VERSIONS_SECONDS if has_mixed_versions else timeout_s
-            failed |= self._record_on_older_nodes(involved, leader.commit, seconds)
+        failed |= self._record(targets, healthy)
         problems = []
         skipped = self._of_members(failed)
         if skipped:
@@ -231,19 +223,10 @@ class StopSnapshots:
             for node, each in answers.items()
         }
 
-    def _record_on_older_nodes(self, nodes: set[NodeId], commit: int, timeout_s: float) -> dict[NodeId, str]:
-        group = self._group
-        subset = GroupActors(group.name, {node: group.actor(node) for node in nodes}, group._binding)
-        with deadline(timeout_s):
-            for _ in poll(STALL_SECONDS):
-                if all(status.applied >= commit for status in running_replicas(subset.quick_reports()).values()):
-                    break
-            return subset.take_snapshot(timeout_s)
-
     def _upload(self, recorded: set[NodeId]) -> str:
         """Return the reason if the archive does not get the leader's snapshot."""
         if self._leader not in recorded:
-            return "the leader has no snapshot, or the group runs an older version of rayraft"
+            return "the leader has no snapshot"
         requests, check_at = -1, time.monotonic()
         for _ in self._poll():
             answer = self._call([self._leader], "archive_snapshot", self._goal)[self._leader]

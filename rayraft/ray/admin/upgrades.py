@@ -24,8 +24,6 @@ from rayraft.ray.admin.actors import error_message, errors_by_node, format_node_
 from rayraft.ray.admin.deadlines import independent_deadline, seconds_left
 from rayraft.ray.admin.group import GroupActors, new_client
 from rayraft.ray.admin.notices import warn_once
-from rayraft.ray.reports import received_reports
-from rayraft.ray.wire import SUCCESSORS_PROTOCOL
 from rayraft.sharding.manifest import random_id
 
 log = logging.getLogger("rayraft")
@@ -36,9 +34,9 @@ MIN_UPGRADE_TIMEOUT_SECONDS = 1.0  # minimum timeout for the upgrade command onc
 def code_differences(cluster: GroupActors, node: NodeId, cls: type, founding: bytes, *, strict: bool) -> list[str]:
     """Return the names of the parts of ``cls`` that differ from the code running on ``node``.
 
-    ``founding`` is the pickled initial class that `start` would send. Returns an empty list if the comparison fails,
-    for example because the nodes run an older rayraft. With ``strict``, waits for the node until the deadline and then
-    raises NoQuorum. Otherwise, waits briefly and then logs a warning.
+    ``founding`` is the pickled initial class that `start` would send. Returns an empty list if the comparison fails.
+    With ``strict``, waits for the node until the deadline and then raises NoQuorum. Otherwise, waits briefly and then
+    logs a warning.
     """
     sources = sources_of(founding)
     answer = fetch_code(cluster, node, list(sources), strict=strict)
@@ -91,14 +89,6 @@ def pack_with_successors(cls: type, nodes: Sequence[tuple[GroupActors, NodeId]])
     for cluster, node in nodes:
         if (stored := _stored_classes(cluster, node)) is not None:
             successors.update(find_successors(cls, stored))
-    for cluster, _ in nodes if successors else ():
-        reports = received_reports(cluster.quick_reports())
-        if older := sorted(each for each, report in reports.items() if report.protocol < SUCCESSORS_PROTOCOL):
-            raise UpgradeFailed(
-                f"{cluster.name!r} was not upgraded to the new {cls.__name__}, and nothing was changed: node "
-                f"{older[0]} runs an older rayraft, which cannot replace the stored classes "
-                f"{', '.join(map('.'.join, successors))}. Run `rayraft restart {cluster.name}` first"
-            )
     return pack_class(cls, successors)
 
 
@@ -119,11 +109,7 @@ def check_class(cls: type) -> None:
 
 def commit_upgrade(cluster: GroupActors, replaces: int, packed: bytes) -> int:
     """Apply a class that has passed the dry run at version ``replaces``. Return the new version."""
-    # Older nodes do not take the third argument.
-    is_current = all(
-        each.protocol >= SUCCESSORS_PROTOCOL for each in received_reports(cluster.quick_reports()).values()
-    )
-    call = encode_call(UPGRADE_COMMAND, (replaces, packed, True) if is_current else (replaces, packed), {})
+    call = encode_call(UPGRADE_COMMAND, (replaces, packed, True), {})
     client = new_client(cluster)
     try:
         remaining = max(MIN_UPGRADE_TIMEOUT_SECONDS, seconds_left())
@@ -136,13 +122,8 @@ def commit_upgrade(cluster: GroupActors, replaces: int, packed: bytes) -> int:
 
 
 def ask_node(cluster: GroupActors, node: NodeId, method: str, *arguments: Any) -> Any:
-    """Call ``method`` on ``node`` and return the result or the exception: AttributeError if an older rayraft
-    lacks it.
-    """
-    remote_method = getattr(cluster.actor(node), method, None)
-    if remote_method is None:
-        return AttributeError(f"node {node} runs an older version of rayraft")
-    return result_of(remote_method.remote(*arguments))
+    """Call ``method`` on ``node`` and return the result or the exception."""
+    return result_of(getattr(cluster.actor(node), method).remote(*arguments))
 
 
 def with_new_attributes(cluster: GroupActors, cls: type, node: NodeId) -> bytes:
@@ -158,8 +139,6 @@ def add_new_attributes(cluster: GroupActors, packed: bytes, node: NodeId, cls: t
     packed, qualified_name = with_new_attribute_values(packed, b""), unpack_class(packed).name
     name = qualified_name.rpartition(".")[2] if cls is None else cls.__name__
     attributes = ask_node(cluster, node, "new_attributes", packed)
-    if type(attributes) is AttributeError:  # the node runs an older rayraft, which does not add attributes
-        return packed
     if isinstance(attributes, Exception):  # otherwise the dry run could pass with the attributes missing
         is_refusal = isinstance(attributes, (UpgradeFailed, ClassNotLoadable))
         raise upgrade_error(node, qualified_name, attributes) from (None if is_refusal else NoQuorum(str(attributes)))

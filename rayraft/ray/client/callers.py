@@ -22,7 +22,7 @@ from rayraft.ray.client.connection import RayClientConnection
 from rayraft.ray.context import ray_is_up, ray_shutdown_error
 from rayraft.ray.discovery.link_offers import Offer
 from rayraft.ray.pending import PendingCall
-from rayraft.ray.wire import ACTOR_PROTOCOL, split
+from rayraft.ray.wire import split
 from rayraft.util.backoff import Backoff
 
 log = logging.getLogger("rayraft")
@@ -106,10 +106,8 @@ class NodeCaller:
 
     def _connect(self, offer: Offer) -> None:
         try:
-            sock, version = offer.connect()
-            self.link = Link(
-                sock, self._on_link_closed, link_lost_error, self._on_frame, sends_pieces=version >= ACTOR_PROTOCOL
-            )
+            sock, _version = offer.connect()
+            self.link = Link(sock, self._on_link_closed, link_lost_error, self._on_frame, sends_pieces=True)
             self._backoff.reset()
             if self._closed:  # closed while connecting
                 self.close()

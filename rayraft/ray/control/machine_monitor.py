@@ -22,7 +22,6 @@ from rayraft.ray.machines.view import Condition, MachineView, view_machines
 from rayraft.ray.process.metrics import DRAINING_METRIC, EXPORT_INTERVAL_SECONDS, LOST_METRIC, MACHINE_GAUGES
 from rayraft.ray.process.runtime import Instrument
 from rayraft.ray.spec import NodeReport
-from rayraft.ray.wire import EVENTS_PROTOCOL
 
 log = logging.getLogger(__name__)
 REPLY_TIMEOUT_SECONDS = 5.0  # two of these and an export interval must pass before Ray drops a gauge
@@ -111,9 +110,7 @@ class MachineMonitor:
         processes = {
             node: report.pid
             for node, report in roster.reports.items()
-            if report.replica is not None
-            and report.protocol >= EVENTS_PROTOCOL
-            and self._view.condition_of(node) is not Condition.LOST
+            if report.replica is not None and self._view.condition_of(node) is not Condition.LOST
         }
         situation = (self._view, roster.configuration, processes)
         has_changed = situation != self._recorded

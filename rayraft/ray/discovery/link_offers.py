@@ -30,7 +30,7 @@ class Offer:
     host: str
     port: int
     key: bytes = field(repr=False)
-    cluster_id: str = ""  # the group of the node that holds ``key``; empty if it runs an older version
+    cluster_id: str = ""  # the group of the node that holds ``key``
     tls: bool = False  # whether the node requires TLS
 
     def __reduce_ex__(self, protocol: object) -> Any:

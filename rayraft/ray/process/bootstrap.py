@@ -25,7 +25,6 @@ from rayraft.errors import (
 )
 from rayraft.machine.pickling.recursion import with_deep_stack
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.wire.requests import TIMER_RULES
 from rayraft.raft.types import NodeId, SnapshotMeta
 from rayraft.ray.process.lifecycle import NodeLifecycle
 from rayraft.ray.process.report import node_report
@@ -123,11 +122,11 @@ class Bootstrap:
         return self._disk.identity is not None and initial_state.is_restored(self._disk.path, self._disk.identity)
 
     def prepare_initial_state(
-        self, cluster_id: str, voters: tuple[NodeId, ...], witnesses: tuple[NodeId, ...], rules: int = TIMER_RULES
+        self, cluster_id: str, voters: tuple[NodeId, ...], witnesses: tuple[NodeId, ...], rules: int
     ) -> NodeReport:
         """Like `format`, but only the first voter constructs the object, and saves it for the others to `plant`.
 
-        All voters support ``rules``. The default holds for every version that bootstraps this way.
+        All voters support ``rules``.
         """
         constructs = self._disk.spec.node_id == voters[0]
         machine = self._format(cluster_id, voters, witnesses, awaiting=False, constructs=constructs)

@@ -51,7 +51,7 @@ from rayraft.ray.process.runtime import Runtime
 from rayraft.ray.process.slow_command import SlowCommandWatch
 from rayraft.ray.process.transport import FOREVER, RayTransport
 from rayraft.ray.spec import NodeSpec
-from rayraft.ray.wire import ACTOR_PROTOCOL, decode_messages
+from rayraft.ray.wire import decode_messages
 from rayraft.replica import Replica
 from rayraft.replica.disk_state import DiskState
 from rayraft.replica.faults.disk_guard import ColdStart, DiskGuard, HostMemory
@@ -583,7 +583,7 @@ class RaftLoop:
                 self._leader_loss_reason = ""  # still the leader
             self._transport.add_link(link)
             self._replica.raft.report_reachable(link.node)
-        elif link.version >= ACTOR_PROTOCOL:
+        else:
             # Send large frames in pieces, which later frames may overtake. A link to a peer does not, because Raft
             # resends what arrives out of order.
             link.writer.enable_pieces()

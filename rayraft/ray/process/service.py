@@ -326,13 +326,6 @@ class NodeService:
         """Tell another shard which processes send no keepalives to this one (`rayraft.ray.process.shard_liveness`)."""
         return self.lifecycle.loop.report_timeouts(processes) if self.lifecycle.loop is not None else None
 
-    def silent_processes(self) -> dict[str, float]:
-        """Return nothing. Supervisors from earlier versions call this, but nodes probe silent processes themselves."""
-        return {}
-
-    def processes_ended(self, processes: Collection[str]) -> None:
-        """Do nothing. Like `silent_processes`, this exists for supervisors from earlier versions."""
-
     def campaign(self) -> None:
         """Start an election without waiting for the timeout. Do nothing if there is a leader."""
         self.lifecycle.running_loop().run(lambda replica: replica.raft.campaign() if not replica.raft.leader else None)

@@ -21,11 +21,11 @@ from typing import TYPE_CHECKING, Any
 from rayraft.links.deadman import DeadManSwitch
 from rayraft.links.frames import NO_NUMBER, FrameWriter, Kind
 from rayraft.links.hub import Connection
-from rayraft.raft.types import AnyMessage, AppendEntries, Extension, NodeId, total_entry_size
+from rayraft.raft.types import AnyMessage, AppendEntries, NodeId, total_entry_size
 from rayraft.ray.discovery.link_offers import Offer
 from rayraft.ray.discovery.resolver import ActorResolver
 from rayraft.ray.process.runtime import Runtime
-from rayraft.ray.wire import EXTENSION_PROTOCOL, decode_messages, encode_messages, split
+from rayraft.ray.wire import decode_messages, encode_messages, split
 from rayraft.replica import Replica
 from rayraft.replica.keepalive import is_keepalive
 from rayraft.util.backoff import Backoff
@@ -167,8 +167,6 @@ class RayTransport:
         last_batches: dict[NodeId, list[AnyMessage]] = {}  # the one that each peer's next message may join
         for message in messages:
             node = message.dst
-            if type(message) is Extension and not self.supports(node, EXTENSION_PROTOCOL):
-                continue  # an older peer would fail to decode the whole batch
             if node in last_batches and not self._ends_batch(last_batches[node][-1]):
                 last_batches[node].append(message)
             else:
@@ -214,10 +212,6 @@ class RayTransport:
     def is_linked(self, node: NodeId) -> bool:
         peer = self._peers.get(node)
         return peer is not None and bool(peer.links)
-
-    def supports(self, node: NodeId, protocol: int) -> bool:
-        """Return whether the link to ``node`` has negotiated at least ``protocol``."""
-        return self.is_linked(node) and self._peers[node].links[-1].version >= protocol
 
     def peer_links(self) -> dict[NodeId, Connection]:
         """Return the link in use to each member that has one."""
@@ -295,10 +289,10 @@ class RayTransport:
                 self._find_peer(node)
 
     def is_foreign(self, offer: Offer | None) -> bool:
-        """Return whether ``offer`` comes from another group. Older versions do not say. Safe on any thread."""
+        """Return whether ``offer`` comes from another group. Safe on any thread."""
         if offer is None or self._offer is None:
             return False
-        return offer.cluster_id not in ("", self._offer.cluster_id)
+        return offer.cluster_id != self._offer.cluster_id
 
     def on_greeting(self, node: NodeId, offer: Offer | None) -> None:
         """Record that ``node`` has restarted or has lost its link to this node."""
@@ -345,7 +339,7 @@ class RayTransport:
                     if self._offer is None:  # this node uses no links, so resolving the actor was enough
                         return
                     if self._offer.tls and peer.offer is None:
-                        return  # older versions have no TLS links; once the peer has them, it connects to this node
+                        return  # the peer offers no link; once it has one, it connects to this node
                 elapsed = time.monotonic() - began
                 delay = min(INITIAL_BACKOFF + elapsed / RECONNECT_DELAY_DIVISOR, MAX_BACKOFF)
                 is_closed = self._closed.wait(delay)

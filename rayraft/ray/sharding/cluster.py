@@ -228,7 +228,7 @@ class ShardedCluster:
 
     @cached_property
     def _binding(self) -> Binding:
-        """The default for an instance that an older version pickled."""
+        """The default for an instance that an older version stored."""
         return Binding(shard_name(self.name, 0))
 
     def _shards(self, numbers: Sequence[int], running: Groups) -> list[Cluster]:
@@ -371,9 +371,8 @@ class ShardedCluster:
         ``on_progress`` is called with the routing table from time to time, as keys move.
 
         Raises BadConfiguration if the class does not declare which attributes are partitioned by key
-        (`rayraft.by_key`) or another process sets another target, BadCall if rows cannot move, NoQuorum,
-        NotEnoughMachines, or WrongVersion if nodes still run an older version of rayraft. A reshard that fails before
-        any key has moved changes nothing.
+        (`rayraft.by_key`) or another process sets another target, BadCall if rows cannot move, NoQuorum, or
+        NotEnoughMachines. A reshard that fails before any key has moved changes nothing.
         """
         self._reshard(shards, to_seconds(timeout), on_progress, lambda request: None)
 

@@ -13,10 +13,9 @@ from typing import TYPE_CHECKING, Any
 from rayraft.errors import BadCall, BadConfiguration, CommandTimeout, NoQuorum, RayraftError
 from rayraft.machine.sharding.commands import RESHARD_REQUEST, ROUTING_TABLE
 from rayraft.machine.sharding.reshard_request import DONE, INTERRUPTED, ReshardRequest, decode_request
-from rayraft.ray.admin.actors import result_of
 from rayraft.ray.admin.deadlines import poll, seconds_left
 from rayraft.ray.discovery.names import find_supervisor
-from rayraft.ray.sharding.resharding import REQUEST_TIMEOUT_SECONDS, ReshardExecutor, check_versions
+from rayraft.ray.sharding.resharding import REQUEST_TIMEOUT_SECONDS, ReshardExecutor
 from rayraft.ray.sharding.sender import CommandSender
 from rayraft.sharding.driver import ReshardDriver, error_of
 from rayraft.sharding.operations import ShardCommand
@@ -28,7 +27,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("rayraft")
 POLL_SECONDS = 0.1
 WAKE_SECONDS = 2.0  # between reminders to a supervisor that may have restarted, or attempts to take the lease
-SILENT_NODE_SECONDS = 10.0  # how long a node that has just started may take to report its version
+SILENT_NODE_SECONDS = 10.0  # how long a node that has just started may take to report the rules that it supports
 UpdateCallback = Callable[[ReshardRequest], None]
 
 
@@ -50,7 +49,6 @@ class ReshardClient:
     def submit(self, shards: int) -> ReshardRequest:
         """Store a target, which replaces any earlier one. Raises NoQuorum or WrongVersion."""
         cluster = self._cluster
-        check_versions(cluster._shard, cluster._parts[1])
         identity = cluster._shard(0).leader_report(seconds_left(REQUEST_TIMEOUT_SECONDS))[0].identity
         assert identity is not None
         table = decode_stored_table(self._query(ROUTING_TABLE), cluster._parts[1])
@@ -67,10 +65,7 @@ class ReshardClient:
         for _ in poll(SILENT_NODE_SECONDS):
             with contextlib.suppress(BadCall):
                 return decode_request(self._send(ShardCommand(0, RESHARD_REQUEST, (request.encode(),)))) or request
-        raise NoQuorum(
-            f"a node of {cluster.name!r} is not responding, and may run an older version of rayraft. Wait for it or "
-            "replace it, then reshard again"
-        )
+        raise NoQuorum(f"a node of {cluster.name!r} is not responding. Wait for it or replace it, then reshard again")
 
     def drive(
         self,
@@ -150,12 +145,12 @@ class _Follower:
 
 
 def wake_supervisor(name: str) -> bool:
-    """Make the object's supervisor look for a request. Return False if there is none that can drive a reshard."""
+    """Make the object's supervisor look for a request. Return False if it has none."""
     if (supervisor := find_supervisor(name)) is None:
         return False
-    # The actor's methods are frozen. The lambda is pickled by value, so an older version can run it and return False.
-    call = supervisor.__ray_call__.remote(lambda actor: getattr(getattr(actor, "_balancer", None), "wake", bool)())
-    return result_of(call, WAKE_SECONDS) is not False  # Ray restarts one that does not respond
+    call = supervisor.__ray_call__.remote(lambda actor: actor._balancer.wake())  # the actor's own methods are frozen
+    result_of(call, WAKE_SECONDS)
+    return True  # Ray restarts one that does not respond
 
 
 def continuation_advice(name: str, request: ReshardRequest) -> str:

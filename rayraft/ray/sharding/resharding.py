@@ -18,7 +18,6 @@ from rayraft.errors import (
     NoSuchGroup,
     NotEnoughMachines,
     RayraftError,
-    WrongVersion,
 )
 from rayraft.machine.archive_state import ArchiveSettings
 from rayraft.machine.code.modules import restoring_overlay
@@ -34,8 +33,7 @@ from rayraft.ray.admin.group import GroupActors
 from rayraft.ray.discovery.names import list_groups, object_name_of, shard_number_of, shard_numbers_in
 from rayraft.ray.discovery.registry import find_record
 from rayraft.ray.machines.disk_survey import Disk
-from rayraft.ray.reports import received_reports, running_replicas
-from rayraft.ray.sharding.protocols import supports_manifest
+from rayraft.ray.reports import running_replicas
 from rayraft.ray.sharding.sender import CommandSender
 from rayraft.ray.sharding.upgrading import finish_upgrade
 from rayraft.ray.spec import NodeSpec
@@ -44,12 +42,11 @@ from rayraft.ray.startup.initial_class import describe_class, open_initial_class
 from rayraft.ray.startup.launch import abort_launches, finish_launch, launch
 from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.startup.plan import survey_disks
-from rayraft.ray.wire import ACTOR_PROTOCOL, MOVE_PROTOCOL
 from rayraft.sharding.driver import ReshardDriver
 from rayraft.sharding.layout import ShardLayout
-from rayraft.sharding.manifest import SupportsManifest, read_manifest, read_shard_count
+from rayraft.sharding.manifest import read_shard_count
 from rayraft.sharding.operations import Operation, Pause, StartShards, run_plan
-from rayraft.sharding.resharding import MOVING_PHASE, ProgressCallback, abort_move, reshard_concurrently, undo_reshard
+from rayraft.sharding.resharding import MOVING_PHASE, ProgressCallback, reshard_concurrently, undo_reshard
 from rayraft.storage.guards.identity import successor_cluster_id
 
 if TYPE_CHECKING:
@@ -85,13 +82,6 @@ class ReshardExecutor:
         cluster._check_shardable(shards)
         finish_upgrade(list(cluster))
         self._archive = _archive_of_object(cluster._shard(0))
-        numbers = range(run_plan(read_shard_count(self._initial_shards), self._execute))
-        _check_versions(map(cluster._shard, numbers), ACTOR_PROTOCOL)
-        if run_plan(read_manifest(), self._execute) is None and not self._execute(SupportsManifest(numbers)):
-            raise NoQuorum(
-                f"a node of {cluster.name!r} is not responding, and may run an older version of rayraft. Wait for it "
-                "or replace it, then reshard again"
-            )
         plan = reshard_concurrently(
             self._initial_shards,
             shards,
@@ -121,14 +111,12 @@ class ReshardExecutor:
     def _initial_shards(self) -> int:
         return self._cluster._parts[1]
 
-    def _execute(self, operation: Operation | SupportsManifest) -> Any:
+    def _execute(self, operation: Operation) -> Any:
         shard = self._cluster._shard
         if isinstance(operation, Pause):
             return time.sleep(operation.seconds)
         if isinstance(operation, StartShards):
             return _start_shards(shard, operation.groups, self._archive, self._has_joined, self._driver.warn)
-        if isinstance(operation, SupportsManifest):
-            return supports_manifest([*map(shard, operation.groups)])
         return self._sender.execute(self._driver.fenced(operation), seconds_left(REQUEST_TIMEOUT_SECONDS))
 
     def _has_joined(self, number: int) -> bool:
@@ -146,29 +134,6 @@ class ReshardExecutor:
     def _after_move(self, table: Table) -> None:
         self._driver.count_slots(table)
         self._on_progress(table)
-
-
-def check_versions(shard: FindShard, initial_shards: int) -> None:
-    """Raise WrongVersion if a node cannot take part in a reshard, after ending any move in progress."""
-    with contextlib.closing(CommandSender(shard)) as sender:
-        execute = partial(sender.execute, timeout_s=seconds_left(REQUEST_TIMEOUT_SECONDS))
-        groups = [*map(shard, range(run_plan(read_shard_count(initial_shards), execute)))]
-        try:
-            _check_versions(groups, ACTOR_PROTOCOL)
-        except WrongVersion:
-            _check_versions(groups, MOVE_PROTOCOL)
-            run_plan(abort_move(initial_shards), execute)  # so that no keys wait for the rolling restart
-            raise
-
-
-def _check_versions(groups: Iterable[GroupActors], protocol: int) -> None:
-    """Raise WrongVersion if a node does not know the commands of a reshard, because it would diverge."""
-    for group in groups:
-        if old := [node for node, each in received_reports(group.status()).items() if each.protocol < protocol]:
-            raise WrongVersion(
-                f"nodes {old} of {group.name!r} run an older version of rayraft, which cannot take part in this "
-                "reshard. Install this version on every machine, and call handle.cluster.restart_nodes() first"
-            )
 
 
 def _archive_of_object(first: GroupActors) -> ArchiveSettings | None:
@@ -194,7 +159,6 @@ def _start_shards(
             if missing := sorted({*numbers} - {*shard_numbers_in(running, object_name_of(first.name))}):
                 with restoring_overlay():  # otherwise a later upgrade from this process would ship the stored modules
                     _start_shards_like_first_shard(first, missing, archive, has_joined, warn)
-            _check_versions(map(shard, numbers), ACTOR_PROTOCOL)  # a removed shard may still be running
             if archive is not None:
                 map_concurrently(partial(_attach_shard, shard, archive), numbers)
             joining = [shard(number) for number in numbers if not has_joined(number)]

@@ -23,13 +23,11 @@ from rayraft.ray.admin.poison_commands import is_stuck
 from rayraft.ray.discovery.names import list_groups, object_name_of
 from rayraft.ray.machines.disk_survey import DiskSurvey
 from rayraft.ray.sharding.cluster import ShardedCluster, distribute_leaders, make_sharded_handle
-from rayraft.ray.sharding.protocols import supports_manifest
 from rayraft.ray.sharding.sender import CommandSender
 from rayraft.ray.startup.attempt import StartAttempt
 from rayraft.ray.startup.group import MIN_POST_START_SECONDS, StartedGroup, reconcile_groups, start_group
 from rayraft.ray.startup.launch import Launch, abort_launches, launch
 from rayraft.ray.startup.options import StartOptions
-from rayraft.sharding.manifest import SupportsManifest
 from rayraft.sharding.operations import ShardCommand, run_plan
 from rayraft.sharding.resharding import decode_stored_table
 from rayraft.sharding.startup import (
@@ -98,9 +96,6 @@ class ObjectStarter:
                 return self._sender.execute(operation, self._timeout_s)
             case OpenShards(numbers, is_listed):
                 return self._open_shards(numbers, is_listed)
-            case SupportsManifest(numbers):
-                with independent_deadline(self._timeout_s):
-                    return supports_manifest([self._shard(number) for number in numbers])
             case ReconcileClass():
                 return self._reconcile_class()
             case AssignLeaders(of_all):

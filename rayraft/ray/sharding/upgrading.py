@@ -19,11 +19,10 @@ from rayraft.ray.admin import poison_commands, upgrades
 from rayraft.ray.admin.actors import map_concurrently
 from rayraft.ray.admin.deadlines import independent_deadline, seconds_left
 from rayraft.ray.admin.group import GroupActors, newest_class_report
-from rayraft.ray.sharding.protocols import supports_manifest
 from rayraft.ray.sharding.sender import CommandSender
 from rayraft.ray.spec import NodeReport
 from rayraft.sharding import upgrading
-from rayraft.sharding.manifest import SupportsManifest, read_manifest
+from rayraft.sharding.manifest import read_manifest
 from rayraft.sharding.operations import Concurrently, Plan, ShardCommand, Value, run_plan
 from rayraft.sharding.resharding import abort_move
 from rayraft.sharding.upgrading import AbortMove, ApplyUpgrade, ClassCode, NewClass, ReadClasses, ShardClass, TryUpgrade
@@ -101,8 +100,6 @@ class UpgradeExecutor:
             match operation:
                 case ReadClasses():
                     return list(map_concurrently(self._read_class, self._groups))
-                case SupportsManifest():
-                    return supports_manifest(self._groups)
                 case AbortMove():
                     table = self.execute(ShardCommand(0, ROUTING_TABLE, (), is_query=True))
                     return table and decode_table(table).move and self.run(abort_move(len(self._groups)))

@@ -42,7 +42,6 @@ from rayraft.ray.reports import Reports, node_locations, received_reports, runni
 from rayraft.ray.sharding.upgrading import finish_upgrade, upgrade_shards
 from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.ray.startup.options import StartOptions
-from rayraft.ray.wire import ACTOR_PROTOCOL
 
 log = logging.getLogger("rayraft")
 MAX_CHANGED_NAMES_SHOWN = 6  # maximum number of changed class members named in a message
@@ -236,8 +235,6 @@ def warn_about_changed_arguments(cluster: Cluster, found: Found, options: StartO
         return
     with contextlib.suppress(RayraftError), independent_deadline(ARGUMENT_COMPARISON_SECONDS):
         report = cluster.leader_report(seconds_left())[0]
-        if report.protocol < ACTOR_PROTOCOL:
-            return
         given = pickle_with_visitor(options.arguments)
         changed = result_of(call_node(cluster.actor(report.node_id), "changed_arguments", given))
         if isinstance(changed, Exception):

@@ -82,7 +82,6 @@ from rayraft.ray.startup.facts import RESTORE_HINT, gather_facts
 from rayraft.ray.startup.initial_class import is_built_in
 from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.startup.plan import StartPlan, directory_in_use_error, plan_start, survey_when_ready
-from rayraft.ray.wire import ACTOR_PROTOCOL, COLD_START_PROTOCOL, DISPATCH_PROTOCOL
 
 MAX_NODES_PER_HOST = 64  # per host, because the host's actor name lists all its nodes
 RESTART_POLL_SECONDS = 0.2
@@ -291,8 +290,7 @@ def _bootstrap(
     voters, witnesses = options.initial_configuration.voters, options.initial_configuration.witnesses
     call = partial(call_nodes, cluster)
     if options.seed_disks is None and should_construct_once(call, options.cls, reports):
-        protocol = min(report.protocol for report in reports.values())
-        construct_once(call, cluster_id, options.initial_configuration, options.spec_template.object_id, protocol)
+        construct_once(call, cluster_id, options.initial_configuration, options.spec_template.object_id)
         _run_bootstrap_phase(cluster, voters, "seal")
         return None
     formatted = _run_bootstrap_phase(
@@ -515,11 +513,10 @@ def wait_until_disks_compared(group: GroupActors, reports: Mapping[NodeId, NodeR
     A node cannot tell a failed peer from a slow one, and the slow one may have the only current disk. See
     `rayraft.replica.faults.disk_guard`.
     """
-    pending = {node: "" for node, report in reports.items() if report.protocol >= COLD_START_PROTOCOL}
-    nodes = list(pending)
-    failed = {node for node, report in reports.items() if node not in pending and report.replica is None}
+    pending = dict.fromkeys(reports, "")
+    failed: set[NodeId] = set()
     for _ in poll():
-        calls = {node: call_node(group.actor(node), "awaited_peers", tuple(failed)) for node in nodes}
+        calls = {node: call_node(group.actor(node), "awaited_peers", tuple(failed)) for node in reports}
         for node, answer in gather(calls, AWAITED_PEERS_TIMEOUT_SECONDS).items():
             if answer is None:
                 failed.add(node)
@@ -552,28 +549,23 @@ def call_nodes(cluster: Cluster, nodes: Iterable[NodeId], operation: str, *argum
 
 
 def should_construct_once(call: CallNodes, cls: type, reports: Mapping[NodeId, NodeReport]) -> bool:
-    """Return False for nodes of an earlier version, an interrupted restore, or a class that always starts empty."""
-    if any(report.protocol < DISPATCH_PROTOCOL for report in reports.values()):
-        return False
+    """Return False for an interrupted restore, or a class that always starts empty."""
     if used := [node for node, report in reports.items() if report.identity is not None]:
         return not any(call(used, "holds_restored_state").values())  # they may hold the state of another class
     return not is_built_in(cls.__module__)
 
 
-def construct_once(
-    call: CallNodes, cluster_id: str, configuration: Configuration, object_id: str = "", protocol: int = 0
-) -> None:
+def construct_once(call: CallNodes, cluster_id: str, configuration: Configuration, object_id: str = "") -> None:
     """Give every node an identity and the initial state, which one node constructs and the others copy.
 
     1. No node is sealed until every node has durably stored the state from the same attempt.
     2. The log starts after that state, so a node that restarts or joins always loads a snapshot.
-    3. The state records the rules of the nodes' oldest ``protocol``, so they apply even if a node fails at once.
+    3. The state records rules that every node supports, so they apply even if a node fails at once.
     """
     voters, witnesses = configuration.voters, configuration.witnesses
     first, *others = voters
-    rules = [ACTOR_RULES] if protocol >= ACTOR_PROTOCOL else []
     for nodes in [first], others:  # in this order, so that nothing is written if the constructor fails
-        call(nodes, "prepare_initial_state", cluster_id, voters, witnesses, *rules)
+        call(nodes, "prepare_initial_state", cluster_id, voters, witnesses, ACTOR_RULES)
     for warning in call([first], "initial_state_warnings")[first]:
         warn_once(f"{object_id or cluster_id}: {warning}", warning)  # once for all shards
     receivers, offset = [node for node in others if node not in witnesses], 0

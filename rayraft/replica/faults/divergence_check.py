@@ -6,8 +6,8 @@ with the reported digests. All nodes therefore see the same results, and each ch
 
 The *digester* computes a digest in the background: in a forked child or, failing that, in a thread while the node
 *pauses* applying entries. A digest's *tag* names the hashing scheme and the installed packages. Equal states may have
-different digests under different tags, unless the digest is *portable*. A *divergence* is the record of a mismatch, and
-its *culprit* describes the cause, once that is known.
+different digests under different tags. A *divergence* is the record of a mismatch, and its *culprit*
+describes the cause, once that is known.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import msgspec
 
 from rayraft.machine.checks.determinism import Evidence
 from rayraft.machine.checks.query_guard import CHECKS_AFTER_DIVERGENCE
-from rayraft.machine.hashing.tags import ENUMS_TAG, HAS_ENUMS, IS_PORTABLE, UNTAGGED
+from rayraft.machine.hashing.tags import ENUMS_TAG, HAS_ENUMS, UNTAGGED
 from rayraft.machine.protocol import StateMachine
 from rayraft.raft.quorum import UNBOUNDED_INDEX, majority
 from rayraft.raft.raft import Raft
@@ -64,7 +64,6 @@ class DigestComparison:
     # This node's digest and, on the leader, the reported ones. None means that the node has no digest.
     digests: dict[NodeId, bytes | None] = field(default_factory=dict)
     tags: dict[NodeId, str] = field(default_factory=dict)  # a missing one is `UNTAGGED`
-    is_portable: bool = False  # whether this node's digest would be the same under every tag
     leader_digest_finished_at: float | None = None  # when the leader's own digest finished
     early_verdict: tuple[int, Verdict] | None = None  # a verdict that arrived before this node's digest, with its index
     last_report_sent: tuple[NodeId, float] | None = None  # the leader that this node last sent its digest to, and when
@@ -286,8 +285,7 @@ class DivergenceCheck:
         if result != _NO_DIGEST:  # the digest, followed by one byte of flags
             digest = result[:-1]
             flags = result[-1]
-            comparison.is_portable = bool(flags & IS_PORTABLE)
-            if flags & HAS_ENUMS:  # such a digest needs a tag, because untagged nodes may hash enums differently
+            if flags & HAS_ENUMS:  # such a digest needs a tag, because old logs may hash enums differently
                 comparison.tags.setdefault(self._raft.id, ENUMS_TAG)
         comparison.digests[self._raft.id] = digest or None
         if comparison.early_verdict is not None:  # the verdict arrived first, and has waited for this digest
@@ -509,7 +507,7 @@ class DivergenceCheck:
 
     def on_digest_report(self, message: StateDigest) -> None:
         """Record a follower's digest for the current comparison, or pass a peer's samples to the early check."""
-        if message.tagged is None:  # the sender has no tag, or predates tags
+        if message.tagged is None:  # the sender has no tag
             tag = UNTAGGED
             digest = message.digest
         else:
@@ -541,18 +539,4 @@ class DivergenceCheck:
         tag = comparison.tags.get(raft.id)
         if not tag:
             return StateDigest(raft.term, raft.id, raft.leader, comparison.index, digest)
-        # A leader that predates tags reads only the plain digest field. Any other reads the pair after it.
-        digest_for_old_leader = digest if self._may_report_untagged() else _NO_DIGEST
-        return StateDigest(raft.term, raft.id, raft.leader, comparison.index, digest_for_old_leader, (tag, digest))
-
-    def _may_report_untagged(self) -> bool:
-        """Return whether a leader that predates tags may count this node's digest.
-
-        It gets enough digests to verify its snapshots, but too few to overrule anyone (invariant 5).
-        """
-        if not self._comparison.is_portable:
-            return False
-        voters = self._voters_with_state()
-        followers = sorted(voters - {self._raft.leader})
-        counted_followers = followers[: majority(len(voters)) - 1]  # with the leader, they are a bare majority
-        return self._raft.id in counted_followers
+        return StateDigest(raft.term, raft.id, raft.leader, comparison.index, _NO_DIGEST, (tag, digest))

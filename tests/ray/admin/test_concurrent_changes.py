@@ -5,11 +5,9 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any, cast
 
-import msgspec
 import pytest
 
 from rayraft.errors import MembershipRefused
-from rayraft.raft.membership import ChangeKind, MembershipChange
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.admin import membership
 from rayraft.ray.admin.membership import NewNode
@@ -17,8 +15,7 @@ from rayraft.ray.control.policy import Action, RepairOperation
 from rayraft.ray.control.reconcile import ReconcilePass
 from rayraft.ray.machines.placement import Placement
 from rayraft.ray.machines.view import view_machines
-from rayraft.replica.administration import Basis, ChangeMembers, encode_admin_request
-from tests.ray.admin.test_admin_requests import THREE, begun, group, scale
+from tests.ray.admin.test_admin_requests import begun, group, scale
 from tests.ray.admin.test_scale_on_draining_machines import Placed, placed
 
 __all__ = ["group", "placed"]
@@ -152,13 +149,3 @@ def test_scale_fails_if_it_ends_with_another_number_of_voters(placed: Placed, mo
     monkeypatch.setattr(membership, "_terminate_removed", lambda *_: cluster.become(voters=(1, 2)))
     with pytest.raises(MembershipRefused, match="has 2 voters and not 3"):
         scale(cluster, 3)
-
-
-def test_older_leader_accepts_a_request_with_a_basis() -> None:
-    class Released(msgspec.Struct, tag=1):
-        changes: list[MembershipChange]
-        members: list[NodeId] = []
-
-    changes = [MembershipChange(ChangeKind.REMOVE, 3)]
-    data = encode_admin_request(ChangeMembers(changes, [3], Basis.of(THREE)))
-    assert msgspec.msgpack.decode(data, type=Released) == Released(changes, [3])

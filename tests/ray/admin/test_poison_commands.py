@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from rayraft.errors import NoQuorum, RayraftError, WrongVersion
+from rayraft.errors import NoQuorum, RayraftError
 from rayraft.machine.wire.requests import Status, reply
 from rayraft.raft.repairs import Repair
 from rayraft.raft.types import Configuration, NodeId
@@ -17,7 +17,6 @@ from rayraft.ray.admin import poison_commands
 from rayraft.ray.admin.poison_commands import is_stuck, retry_command, skip_command, stuck_command, wait_for_leader
 from rayraft.ray.reports import slow_command_error
 from rayraft.ray.spec import NodeReport, NodeState
-from rayraft.ray.wire import PROTOCOL_VERSION
 from rayraft.replica.administration import AdminRequest, CommitRepair, PlaceHold, ReleaseHold, TryAgain
 from rayraft.replica.status import Stuck, repair_key
 
@@ -36,7 +35,6 @@ class ScriptedGroup:
         self.saved = False
         self.hold = 0
         self.behind: tuple[NodeId, ...] = ()  # the nodes that do not store the hold
-        self.protocol = PROTOCOL_VERSION
         self.answers: list[bytes | Exception] = []  # to the next repairs, in place of OK
         self.honoured: list[Repair] = []
 
@@ -74,7 +72,7 @@ class ScriptedGroup:
                 stuck=stuck,
                 honoured=tuple(map(repair_key, self.honoured)),
             )
-            found[node] = NodeReport(node, NodeState.RUNNING, None, None, 1, "", {}, "", 0, 0, replica, self.protocol)
+            found[node] = NodeReport(node, NodeState.RUNNING, None, None, 1, "", {}, "", 0, 0, replica)
         return found
 
     def actor(self, node: NodeId) -> Any:
@@ -123,15 +121,6 @@ def test_skipping_a_stuck_command_is_aborted_if_a_node_lacks_the_log_of_the_lead
         skipped(group)
     assert group.orders == [PlaceHold(7), ReleaseHold(9)]
     assert skipped(group, ignore_unreachable=True) == BROKEN
-
-
-def test_stuck_command_can_be_retried_but_not_skipped_on_nodes_of_an_older_version() -> None:
-    group: Any = ScriptedGroup({1: BROKEN, 2: BROKEN})
-    group.protocol = 11
-    with pytest.raises(WrongVersion, match=r"node 1, 2 .* older version.*`rayraft shutdown pictures`"):
-        skipped(group)
-    assert not group.orders
-    assert retry_command(group) == BROKEN
 
 
 def test_skip_command_with_an_unreachable_node_requires_an_override() -> None:

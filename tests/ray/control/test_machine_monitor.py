@@ -17,7 +17,6 @@ from rayraft.ray.control.machine_monitor import RECHECK_SECONDS, MachineMonitor,
 from rayraft.ray.machines.placement import MACHINE_LABEL, Machine, Place, Placement
 from rayraft.ray.machines.view import Condition, MachineState, MachineView
 from rayraft.ray.process.metrics import DRAINING_METRIC, LOST_METRIC
-from rayraft.ray.wire import EVENTS_PROTOCOL
 from rayraft.storage.event_log import EventLog, read_events
 
 DRAINING = "machine m3 began draining, with no deadline"
@@ -32,7 +31,6 @@ class World:
         self.directory = directory
         self.members = [1, 2, 3]
         self.deadlines: dict[int, float | None] = dict.fromkeys(range(1, 7))  # of the live machines
-        self.protocol = EVENTS_PROTOCOL
         self.calls = 0
         self.now = 0.0
         self.gauges: dict[str, int] = {}
@@ -64,7 +62,7 @@ class World:
 
     def run_pass(self) -> None:
         homes = {node: Place(MACHINE_LABEL, f"m{node}") for node in self.members}
-        report: Any = SimpleNamespace(pid=1, replica=True, protocol=self.protocol)
+        report: Any = SimpleNamespace(pid=1, replica=True)
         reports = {node: report for node in self.members if node in self.deadlines}
         actors = {node: node for node in self.members}
         self.monitor.follow(Roster(actors, Configuration(voters=tuple(self.members)), Placement(), homes, reports))
@@ -162,16 +160,6 @@ def test_loss_of_the_only_machine_is_recorded_when_it_returns(world: World) -> N
     world.deadlines[3] = None
     world.run_pass()
     assert world.log_of(3) == [LOST, BACK]
-
-
-def test_older_nodes_are_counted_but_not_called_until_they_are_upgraded(world: World) -> None:
-    world.protocol, world.calls = EVENTS_PROTOCOL - 1, 0
-    world.deadlines[3] = math.inf
-    world.run_pass()
-    assert (world.calls, world.counts()) == (0, (1, 0))
-    world.protocol = EVENTS_PROTOCOL
-    world.run_pass()
-    assert world.log_of(1) == [DRAINING]
 
 
 def test_passes_that_find_no_change_call_no_node(world: World) -> None:

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from rayraft.raft.types import AppendEntries, Entry, EntryKind, Extension, Heartbeat
+from rayraft.raft.types import AppendEntries, Entry, EntryKind, Heartbeat
 from rayraft.ray.process import transport
 from rayraft.ray.process.runtime import RayRuntime
 from rayraft.ray.process.transport import (
@@ -22,7 +22,7 @@ from rayraft.ray.process.transport import (
     MAX_PROBE_INTERVAL_SECONDS,
     RayTransport,
 )
-from rayraft.ray.wire import EXTENSION_PROTOCOL, decode_messages
+from rayraft.ray.wire import decode_messages
 
 BEAT = Heartbeat(term=1, src=1, dst=2, commit=0)
 
@@ -234,15 +234,6 @@ def test_late_reply_from_a_previous_process_does_not_replace_the_new_offer(monke
     greeter = Greeter(monkeypatch, restart_before_the_reply_arrives)
     assert greeter.transport._connect(2, greeter.peer, force_lookup=False)
     assert greeter.peer.offer is new
-
-
-@pytest.mark.parametrize(("version", "count"), [(EXTENSION_PROTOCOL - 1, 1), (EXTENSION_PROTOCOL, 2)])
-def test_extension_is_sent_only_to_a_peer_that_can_decode_it(version: int, count: int) -> None:
-    sender, link = transport_of_first_node(), Mock(version=version, writer=Mock(buffered_bytes=0))
-    sender._peer(2).links.append(link)
-    messages: list[Any] = [BEAT, Extension(1, 1, 2, "kind", b"payload")]
-    sender.send(messages)
-    assert decode_messages(link.send.call_args.args[2]) == messages[:count]
 
 
 def test_large_append_ends_its_frame() -> None:

@@ -55,8 +55,8 @@ def test_each_call_finds_out_whether_the_object_is_sharded(method: str, monkeypa
 def test_every_view_reads_and_writes_the_attributes_of_the_first_shard() -> None:
     first = Cluster("kv", {})
     view = first.operator()
-    view.protocol = 7
-    assert first.protocol == first.operator().protocol == pickle.loads(pickle.dumps(view)).protocol == 7
+    view._shard_count = 7
+    assert first._shard_count == first.operator()._shard_count == pickle.loads(pickle.dumps(view))._shard_count == 7
     assert isinstance(view, Cluster)
     assert "found" in dir(view)
     assert b"ObjectCluster" not in pickle.dumps(view)

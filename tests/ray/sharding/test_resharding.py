@@ -33,7 +33,6 @@ def test_interrupted_reshards_and_restores_are_finished(options: dict[str, Any],
 
     uninstall_overlay()
     with rayraft.watch(kv, "unused/") as changes, writing(kv, expected):
-        refuse_nodes_of_an_older_version(kv)
         die_while_bootstrapping_the_new_shard(kv)
         stop_after_the_first_move_despite_a_failed_bootstrap(kv)
         interrupt_a_move(kv, tmp_path / "halfway")
@@ -81,13 +80,6 @@ def test_one_supervisor_repairs_all_shards(options: dict[str, Any]) -> None:
         kv.cluster.scale(3)
     kv.cluster.shutdown()
     assert find_supervisor("spread") is None
-
-
-def refuse_nodes_of_an_older_version(kv: Any) -> None:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(resharding, "ACTOR_PROTOCOL", 99)
-        with pytest.raises(rayraft.WrongVersion, match=r"nodes \[1\] of 'spread#0' run an older version"):
-            kv.cluster.reshard(2)
 
 
 def fail_the_next_seal(patch: pytest.MonkeyPatch, error: BaseException) -> list[BaseException]:

@@ -15,14 +15,13 @@ import ray
 import rayraft
 from rayraft.archive.inspection import describe_archive
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.wire.requests import ACTOR_RULES, TIMER_RULES
+from rayraft.machine.wire.requests import ACTOR_RULES
 from rayraft.raft.types import Configuration, Entry, EntryKind
 from rayraft.ray.admin.archive import open_chain
 from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeSpec, NodeState
 from rayraft.ray.startup.initial_class import make_blank_machine
 from rayraft.ray.startup.launch import construct_once, should_construct_once
-from rayraft.ray.wire import ACTOR_PROTOCOL
 from rayraft.storage import initial_state
 from rayraft.testing import Sandbox
 from tests.support import until
@@ -108,11 +107,10 @@ def test_interrupted_bootstrap_does_not_mix_the_states_of_two_attempts(nodes: No
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("protocol", "rules"), [(ACTOR_PROTOCOL, ACTOR_RULES), (ACTOR_PROTOCOL - 1, TIMER_RULES)])
-def test_initial_state_has_the_rules_that_all_nodes_support(nodes: Nodes, protocol: int, rules: int) -> None:
-    construct_once(nodes.call, "c", Configuration(voters=VOTERS), protocol=protocol)
+def test_initial_state_has_the_rules_that_all_nodes_support(nodes: Nodes) -> None:
+    construct_once(nodes.call, "c", Configuration(voters=VOTERS))
     nodes.call(VOTERS, "seal")
-    assert nodes[2].lifecycle.running_loop().run(lambda replica: replica.machine.sessions.rules) == rules
+    assert nodes[2].lifecycle.running_loop().run(lambda replica: replica.machine.sessions.rules) == ACTOR_RULES
 
 
 def test_start_resolves_references_and_warns_about_changed_arguments(

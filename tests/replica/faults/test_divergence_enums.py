@@ -11,7 +11,7 @@ import pytest
 import rayraft
 from rayraft.machine.checks.packages import InstalledPackages
 from rayraft.machine.disk import tables
-from rayraft.machine.hashing.tags import FOREIGN_ROWS, IS_PORTABLE
+from rayraft.machine.hashing.tags import FOREIGN_ROWS
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.types import NodeId
@@ -41,7 +41,7 @@ class OldMachine(ReplicatedMachine):
 
     def tagged_digest(self) -> bytes:
         with version_1_1_0():
-            return self.digest() + bytes([IS_PORTABLE])
+            return self.digest() + b"\0"
 
 
 class UpgradedGroup(Group):

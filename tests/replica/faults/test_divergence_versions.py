@@ -14,7 +14,7 @@ from rayraft.machine.checks.packages import InstalledPackages
 from rayraft.machine.disk import values
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.raft.types import AnyMessage, NodeId, StateDigest
+from rayraft.raft.types import NodeId
 from rayraft.replica.faults.divergence import Verdict, make_verdict
 from tests.machine.disk.support import on_engine
 from tests.machine.support import run
@@ -40,7 +40,7 @@ class VersionedMachine(ReplicatedMachine):
 
 
 class MixedGroup(Group):
-    """Node 1 leads. A node without an environment reports and evaluates digests like a version that predates tags."""
+    """Node 1 leads. A node without an environment has no tag."""
 
     def __init__(
         self, *environments: InstalledPackages | None, kind: type[ReplicatedMachine] = VersionedMachine
@@ -58,11 +58,6 @@ class MixedGroup(Group):
         machine.environment = self.environments[node]
         return machine
 
-    def send(self, messages: list[AnyMessage]) -> None:
-        for message in messages:
-            ignores_tag = type(message) is StateDigest and self.environments[message.dst] is None
-            self.wire.append(msgspec.structs.replace(message, tagged=None) if ignores_tag else message)
-
     def check_snapshots_without_divergence(self) -> None:
         for replica in self.replicas.values():
             replica.compaction.request_snapshot()
@@ -73,23 +68,6 @@ class MixedGroup(Group):
 @pytest.mark.parametrize("followers", [*product([None, OLD, NEW], repeat=2)])
 def test_mixed_group_records_snapshots(followers: tuple[InstalledPackages | None, ...]) -> None:
     MixedGroup(NEW, *followers).check_snapshots_without_divergence()
-
-
-@pytest.mark.parametrize("followers", [2, 4])
-def test_upgraded_followers_confirm_an_untagged_leader_but_never_overrule_it(followers: int) -> None:
-    group = MixedGroup(None, *[NEW] * followers, kind=ReplicatedMachine)
-    group.check_snapshots_without_divergence()
-    data_of(group[1])["k0"] = "computed with other packages"
-    compare(group)
-    group.rest()
-    assert group[1].raft.is_leader
-    assert data_of(group[1])["k0"] != 0
-    assert not any(each.halted for each in group.replicas.values())
-
-
-def test_untagged_leader_gets_no_digest_that_depends_on_packages() -> None:
-    group = MixedGroup(None, NEW, None)
-    group.check_snapshots_without_divergence()
 
 
 @pytest.mark.parametrize("before", [None, OLD])

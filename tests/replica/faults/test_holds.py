@@ -18,7 +18,6 @@ from rayraft.replica.administration import (
     CommitRepair,
     PlaceHold,
     ReleaseHold,
-    RepairEntry,
     TransferLeadership,
     TryAgain,
 )
@@ -185,6 +184,5 @@ def test_poison_command_can_be_skipped_while_the_witness_is_down() -> None:
 
 def test_repair_of_a_poison_command_is_rejected_unless_that_command_was_first_put_on_hold() -> None:
     group, request = held()
-    assert group.order(RepairEntry(request.repair)) is Status.REFUSED
     assert group.order(CommitRepair(request.hold_index, Repair(request.repair.index - 1))) is Status.REFUSED
     assert group.order(request) is Status.OK
