@@ -1,6 +1,6 @@
 """The rooms of the package: which may import from which, and that only one touches Ray.
 
-Every import counts, including those for type checkers and those inside functions.
+Between packages, every import counts, including those for type checkers and those inside functions.
 """
 
 from __future__ import annotations
@@ -118,6 +118,45 @@ def test_no_import_cycle_spans_two_packages() -> None:
         name = named(file).removesuffix(".py").removesuffix("__init__").replace("/", ".")
         sources[name] = file.read_text()
     assert not find_cycle(sources)
+
+
+def run_time_imports(node: ast.AST) -> Iterator[str]:
+    """Yield every name that may be an imported module, except for those that only a type checker imports."""
+    if isinstance(node, ast.Import):
+        yield from (alias.name for alias in node.names)
+    elif isinstance(node, ast.ImportFrom):
+        yield from (f"{node.module}.{alias.name}" for alias in node.names)
+    is_for_typing = isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
+    for child in node.orelse if is_for_typing else ast.iter_child_nodes(node):
+        yield from run_time_imports(child)
+
+
+def find_module_cycle(sources: dict[str, str]) -> list[str]:
+    """Return modules that import one another in a circle at run time, given the text of each by its full name."""
+    graph: dict[str, set[str]] = {}
+    for module, source in sources.items():
+        names = run_time_imports(ast.parse(source))
+        graph[module] = {name if name in sources else name.rpartition(".")[0] for name in names} - {module}
+    try:
+        TopologicalSorter(graph).prepare()
+    except CycleError as error:
+        return sorted({*error.args[1]})
+    return []
+
+
+@pytest.mark.long
+def test_no_modules_import_one_another_at_run_time() -> None:
+    sources = {}
+    for file in PACKAGE.rglob("*.py"):
+        name = f"rayraft/{named(file)}".removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+        sources[name] = file.read_text()
+    assert not find_module_cycle(sources)
+
+
+def test_an_import_in_a_function_closes_a_cycle_of_modules_but_one_for_typing_does_not() -> None:
+    upper = {"p.upper": "from p.lower import Base"}
+    assert find_module_cycle(upper | {"p.lower": "def f():\n    from p import upper"}) == ["p.lower", "p.upper"]
+    assert not find_module_cycle(upper | {"p.lower": "if TYPE_CHECKING:\n    from p import upper"})
 
 
 def test_a_cycle_is_found_through_imports_for_typing_and_in_functions() -> None:

@@ -9,13 +9,19 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import cloudpickle
 import msgspec
 import pytest
+import ray
 
 import rayraft
 from rayraft.raft.types import Heartbeat, VoteResponse
 from rayraft.ray import wire
+from rayraft.ray.admin.actors import spec_from_template
+from rayraft.ray.discovery.names import list_groups
+from rayraft.ray.node import node_actor_class
 from rayraft.ray.process.service import NodeService
+from rayraft.ray.sharding.object_cluster import shut_down_object
 from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.ray.wire import OLDEST_PROTOCOL, PROTOCOL_VERSION, check_version
 from tests.disks.support import Order, solo_spec
@@ -47,6 +53,19 @@ def test_node_report_from_the_first_release_can_be_unpickled() -> None:
         check_version("any", report.protocol, report.oldest_protocol, "m1")
 
 
+def test_spec_of_a_new_node_has_the_current_protocol_whichever_release_started_the_group(tmp_path: Path) -> None:
+    template = replace(solo_spec(Order(directory=str(tmp_path))), protocol=12, oldest_protocol=10, cluster_id="c")
+    spec = spec_from_template(template, 2, template.home)
+    assert (spec.protocol, spec.oldest_protocol) == (PROTOCOL_VERSION, OLDEST_PROTOCOL)
+
+
+def test_new_actor_class_refers_to_no_retired_method() -> None:
+    pickled = cloudpickle.dumps(ray.remote(node_actor_class()).__ray_metadata__.modified_class)
+    assert b"Node.deliver" in pickled
+    assert b"_open_log" not in pickled
+    assert b"silent_processes" not in pickled
+
+
 def test_version_check_accepts_the_current_version() -> None:
     check_version("any", PROTOCOL_VERSION, OLDEST_PROTOCOL)
 
@@ -69,7 +88,7 @@ def test_versions_are_compatible_only_if_their_protocol_ranges_overlap(
 
 
 @pytest.mark.cluster
-def test_rolling_restart_to_an_incompatible_version_restarts_no_node(
+def test_rolling_restart_to_an_incompatible_version_restarts_no_node_but_shutdown_works(
     start_group: Callable[..., rayraft.Handle], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     handle = start_group(rayraft.KeyValue, "versions", nodes=1)
@@ -86,6 +105,11 @@ def test_rolling_restart_to_an_incompatible_version_restarts_no_node(
             with pytest.raises(rayraft.WrongVersion, match="Shut the group down with `rayraft shutdown versions`"):
                 attempt()
     assert pids() == before
+    with monkeypatch.context() as patch:
+        patch.setattr(wire, "PROTOCOL_VERSION", PROTOCOL_VERSION + 1)
+        patch.setattr(wire, "OLDEST_PROTOCOL", PROTOCOL_VERSION + 1)
+        shut_down_object("versions", None)
+    assert "versions" not in list_groups()
 
 
 @pytest.mark.parametrize("kind", [Heartbeat, VoteResponse])

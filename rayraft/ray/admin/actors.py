@@ -21,13 +21,13 @@ from rayraft.ray.client.connection import inherit_connection, run_until_deadline
 from rayraft.ray.discovery.names import NAMESPACE, NodeKey, actor_name, host_name
 from rayraft.ray.machines.disk_survey import directory_of
 from rayraft.ray.machines.placement import Place
-from rayraft.ray.node import Node
+from rayraft.ray.node import node_actor_class
 from rayraft.ray.process.hosting.departures import forget_departures, record_departure
 from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.ray.process.hosting.host import Host
 from rayraft.ray.process.service import concurrency_groups
 from rayraft.ray.spec import NodeSpec
-from rayraft.ray.wire import split
+from rayraft.ray.wire import OLDEST_PROTOCOL, PROTOCOL_VERSION, split
 
 Item = TypeVar("Item")
 T = TypeVar("T")
@@ -85,15 +85,21 @@ def spec_from_template(template: NodeSpec, node: NodeId, home: Place) -> NodeSpe
     assert template.cluster_id, "1: a spec pins the cluster ID"
     config = replace(template.config, raft=replace(template.config.raft, node_id=node))
     directory = directory_of(template.data_dir, home, node)
-    return replace(
+    spec = replace(
         template, node_id=node, directory=directory, config=config, home=home, replaces=NO_NODE, ordered=False
     )
+    return with_current_protocol(spec)
+
+
+def with_current_protocol(spec: NodeSpec) -> NodeSpec:
+    """Return ``spec`` for a new actor. It would otherwise keep the protocol of the release that started the group."""
+    return replace(spec, protocol=PROTOCOL_VERSION, oldest_protocol=OLDEST_PROTOCOL)
 
 
 @cache
 def _actor_class(links: bool) -> Any:
     """Return the Ray actor class, cached because Ray exports each new class to the whole cluster."""
-    return ray.remote(num_cpus=0, concurrency_groups=concurrency_groups(links))(Node)
+    return ray.remote(num_cpus=0, concurrency_groups=concurrency_groups(links))(node_actor_class())
 
 
 def create_actor(spec: NodeSpec) -> Any:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from multiprocessing.reduction import ForkingPickler
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import ray
 
@@ -58,7 +58,7 @@ from rayraft.ray.client import values
 from rayraft.ray.client.redirect import follow_object
 from rayraft.ray.client.sharing import close_shared_clients, shared_client_provider
 from rayraft.ray.context import check_not_forked, ray_is_up, ray_session
-from rayraft.ray.control.policy import Supervision
+from rayraft.ray.control.policy import Rules, Supervision
 from rayraft.ray.discovery.binding import Binding, running_name
 from rayraft.ray.discovery.names import (
     NAMESPACE,
@@ -146,6 +146,10 @@ class Cluster(GroupActors):
     While the object has several shards, ``handle.cluster`` acts as a `ShardedCluster`, even if it was obtained earlier.
     """
 
+    # The modules that define these are built on this one, and set them when they are imported.
+    _object_cluster_class: ClassVar[type[ObjectCluster]]
+    _replace_supervisor: ClassVar[Callable[[str, Rules], None]]
+
     def __init__(self, name: str, handles: Mapping[NodeId, Any] | None = None, binding: Binding | None = None) -> None:
         super().__init__(name, handles, binding)
         self.found: Found | None = None  # the result of `rayraft.start`; None after `connect`
@@ -165,11 +169,9 @@ class Cluster(GroupActors):
         return self if is_shard(self._display_name) else self._whole_object()
 
     def _whole_object(self) -> ObjectCluster:
-        """Return the interface to all shards. It is a subclass, so it cannot be imported before this class exists."""
+        """Return the interface to all shards."""
         load_if_ray_is_imported()
-        from rayraft.ray.sharding.object_cluster import ObjectCluster
-
-        return ObjectCluster(self)
+        return Cluster._object_cluster_class(self)
 
     def passed(self, config: ClientConfig) -> Passed:
         sealed: SealedArguments = {**self.sealed, _CLUSTER_ID_KEY: {self._cluster_id: True}}
@@ -436,7 +438,11 @@ class Cluster(GroupActors):
         self.refresh()
         environment = None if runtime_env is None else NewEnvironment(runtime_env)
         scale_and_restart.restart_nodes(self, allow_downtime, on_progress, set(), environment)
-        scale_and_restart.restart_supervisor(self, environment)
+        self._restart_supervisor(environment)
+
+    def _restart_supervisor(self, environment: NewEnvironment | None) -> None:
+        load_if_ray_is_imported()
+        scale_and_restart.restart_supervisor(self, environment, Cluster._replace_supervisor)
 
     @normalize_arguments
     def shutdown(self, timeout: Duration = DEFAULT_SHUTDOWN_TIMEOUT) -> bool:

@@ -7,6 +7,7 @@ settings. A group's new actors are therefore created by one of its existing acto
 from __future__ import annotations
 
 import logging
+import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
@@ -15,20 +16,23 @@ from ray.runtime_env import RuntimeEnv
 
 from rayraft.errors import BadConfiguration, NoQuorum
 from rayraft.ray.admin.actors import (
+    DETACHED_OPTIONS,
     NameTaken,
     actor_running_node,
     error_message,
     is_name_taken,
     replace_actor,
     result_of,
+    with_current_protocol,
 )
-from rayraft.ray.admin.deadlines import seconds_left
+from rayraft.ray.admin.deadlines import independent_deadline, seconds_left
 from rayraft.ray.admin.group import GroupActors
 from rayraft.ray.discovery.names import NodeKey
 from rayraft.ray.machines.machine_tasks import submit_on_machine
+from rayraft.ray.machines.placement import Place
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.startup.initial_class import open_initial_class
-from rayraft.ray.wire import check_version
+from rayraft.ray.wire import OLDEST_PROTOCOL, PROTOCOL_VERSION, check_version
 
 T = TypeVar("T")
 log = logging.getLogger("rayraft")
@@ -40,7 +44,7 @@ def in_group_environment(cluster: GroupActors, create: Callable[..., T], *argume
     """Call ``create`` in one of the group's actors other than ``without``, or locally as a fallback. Raises
     NameTaken.
     """
-    actors = [*(actor_running_node(cluster.actor(node)) for node in cluster.nodes), cluster._find_supervisor()]
+    actors = [*node_actors(cluster), cluster._find_supervisor()]
     try:
         return call_in_any_actor([actor for actor in actors if actor not in (None, without)], create, *arguments)
     except NoQuorum as error:
@@ -59,7 +63,6 @@ def call_in_any_actor(actors: Iterable[Any], function: Callable[..., T], *argume
             raise NoQuorum("none of the group's actors responded in time") from TimeoutError()
         if isinstance(result_of(ready[0], READY_TIMEOUT_SECONDS), Exception):
             continue
-        # The lambda is pickled by value, so an actor running an older version can execute it.
         result = result_of(probes[ready[0]].__ray_call__.remote(lambda _: function(*arguments)), CREATE_TIMEOUT_SECONDS)
         if not isinstance(result, Exception):
             return result  # type: ignore[no-any-return]
@@ -67,6 +70,63 @@ def call_in_any_actor(actors: Iterable[Any], function: Callable[..., T], *argume
             raise NameTaken(error_message(result))
         raise NoQuorum(f"{function.__name__} failed in an actor of the group: {error_message(result)}") from result
     raise NoQuorum("none of the group's actors responded")
+
+
+class Launcher:
+    """A temporary actor in a group's environment, which replaces the group's node actors in a rolling restart.
+
+    Those cannot do it themselves: they run the code from before the restart, and the only node of a group has no other.
+    """
+
+    def __init__(self, cluster: GroupActors) -> None:
+        self._cluster = cluster
+        self._actor: Any = None
+
+    def start(self, home: Place) -> None:
+        """Start the actor on the machine ``home``, and wait until it has imported rayraft. Raises NoQuorum."""
+        cluster = self._cluster
+        options = DETACHED_OPTIONS | home.options() | {"num_cpus": 0, "max_restarts": 0}
+        lifetime = min(seconds_left() + CREATE_TIMEOUT_SECONDS, threading.TIMEOUT_MAX)
+
+        # Both are local, and so pickled by value, because the group's actors may run the previous release.
+        class RayraftLauncher:
+            def __init__(self) -> None:
+                itself = ray.get_runtime_context().current_actor
+                expiry = threading.Timer(lifetime, ray.kill, [itself])  # in case the caller is killed
+                expiry.daemon = True
+                expiry.start()
+
+        def create_launcher() -> Any:
+            launcher_class: Any = ray.remote(RayraftLauncher)
+            return launcher_class.options(**options).remote()
+
+        self._actor = call_in_any_actor(node_actors(cluster), create_launcher)
+        name, newest, oldest = cluster.name, PROTOCOL_VERSION, OLDEST_PROTOCOL
+        result = result_of(self._actor.__ray_call__.remote(lambda _: check_version(name, newest, oldest)))
+        if isinstance(result, Exception):
+            raise NoQuorum(
+                f"no node of {name!r} was restarted, because a new process cannot run on machine {home}: "
+                f"{error_message(result)}"
+            )
+
+    @property
+    def is_started(self) -> bool:
+        return self._actor is not None
+
+    def recreate(self, old: Any, specs: Sequence[NodeSpec]) -> dict[NodeKey, Any]:
+        """Replace the actor ``old`` with one for ``specs``. Raises NameTaken or NoQuorum."""
+        return call_in_any_actor([self._actor], replace_actor, old, specs)
+
+    @independent_deadline()
+    def close(self) -> None:
+        if self._actor is not None:
+            # After Ctrl-C, it may have killed an actor and not yet created the new one.
+            result_of(self._actor.__ray_ready__.remote(), READY_TIMEOUT_SECONDS)
+            ray.kill(self._actor)
+
+
+def node_actors(cluster: GroupActors) -> list[Any]:
+    return [actor_running_node(cluster.actor(node)) for node in cluster.nodes]
 
 
 def checked_runtime_env(given: object) -> dict[str, Any]:
@@ -91,7 +151,7 @@ class NewEnvironment:
 
     def check(self, spec: NodeSpec) -> None:
         """Install the environment on a node's machine, and raise BadConfiguration unless the node can run in it."""
-        self.call(spec, _check_runs, spec)
+        self.call(spec, _check_runs, with_current_protocol(spec))
 
     def recreate(self, old: Any, specs: Sequence[NodeSpec]) -> dict[NodeKey, Any]:
         """Replace the actor ``old`` with one for ``specs`` in this environment."""

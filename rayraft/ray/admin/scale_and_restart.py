@@ -5,30 +5,45 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from typing import Any, TypeAlias
 
 import ray
 from ray.exceptions import ActorDiedError
 
-from rayraft.errors import MembershipRefused, NoQuorum, NotEnoughMachines, RayraftError
+from rayraft.errors import MembershipRefused, NodeRemoved, NoQuorum, NotEnoughMachines, RayraftError
 from rayraft.raft.quorum import majority
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.admin import membership
-from rayraft.ray.admin.actors import actor_running_node, gather, map_concurrently, replace_actor, result_of
+from rayraft.ray.admin.actors import (
+    NameTaken,
+    actor_running_node,
+    errors_by_node,
+    gather,
+    map_concurrently,
+    replace_actor,
+    result_of,
+    with_current_protocol,
+)
 from rayraft.ray.admin.deadlines import FOREVER, deadline, independent_deadline, poll, seconds_left
-from rayraft.ray.admin.environments import NewEnvironment, in_group_environment
+from rayraft.ray.admin.environments import (
+    Launcher,
+    NewEnvironment,
+    call_in_any_actor,
+    in_group_environment,
+    node_actors,
+)
 from rayraft.ray.admin.group import MAX_CAUGHT_UP_LAG, GroupActors
 from rayraft.ray.admin.leader_requests import send_admin_request
 from rayraft.ray.admin.locations import known_locations
 from rayraft.ray.admin.stop_snapshots import StopSnapshots
 from rayraft.ray.control.policy import Rules, Supervision
-from rayraft.ray.discovery.names import find_nodes, is_shard, list_groups, shard_number_of
+from rayraft.ray.discovery.names import find_nodes, list_groups, shard_number_of
 from rayraft.ray.machines.view import Condition, MachineView
 from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.ray.reports import Reports, received_reports, running_replicas
 from rayraft.ray.settings import GROUP_SIZES, invalid_group_size_error
-from rayraft.ray.spec import NodeReport, NodeState
+from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.replica import ReplicaStatus
 from rayraft.replica.administration import PreferLeaders
 
@@ -174,7 +189,7 @@ def _unfit_voters(
 ) -> dict[NodeId, str]:
     """Return the voters that need a replacement, each with the reason. Drains come first, by deadline."""
     draining = machines.removal_order(machines.on_draining_machines(voters), voters)
-    # A process can outlive its machine in Ray by seconds. A node of an old version names no machine.
+    # A process can outlive its machine in Ray by seconds. A node whose spec is of an old version names no machine.
     gone = [machine for machine in machines.leaving if machine.condition is Condition.LOST and machine.name]
     lost = {node for machine in gone for node in machine.nodes}
     down = [node for node in voters if (node in lost or node not in healthy) and node not in draining]
@@ -233,10 +248,11 @@ def restart_nodes(
     restarted_hosts: set[Any],
     environment: NewEnvironment | None = None,
 ) -> None:
-    """Restart the node processes one at a time. A host restarts with all its nodes, including other groups' nodes.
+    """Recreate the nodes' actors one at a time. A host restarts with all its nodes, including other groups' nodes.
 
-    ``restarted_hosts`` holds the hosts that were already restarted and is updated in place. If ``environment`` is
-    given, each actor is replaced by one in that environment. Invariants:
+    A new actor has the actor class and the protocol of the installed release, unlike one that Ray restarts.
+    It runs in ``environment``, or else in the group's. ``restarted_hosts`` holds the hosts that were already restarted
+    and is updated in place. Invariants:
 
     1. A voter is restarted only while a majority excluding it is up and caught up.
     2. The leader is restarted last, after transferring leadership.
@@ -247,7 +263,7 @@ def restart_nodes(
     if environment is not None:
         on_progress("installing the runtime environment")
         map_concurrently(environment.check, [membership.spec_of(cluster, node) for node in cluster.nodes])
-    with _without_preferred_leaders(cluster):
+    with _without_preferred_leaders(cluster), closing(Launcher(cluster)) as launcher:
         leader, done = cluster.leader(seconds_left()), set[NodeId]()
         while True:
             todo = [node for node in cluster.configuration().members() if node not in done and node in cluster.nodes]
@@ -262,6 +278,8 @@ def restart_nodes(
                 cohosted = list(cohosted_nodes(cluster, node))
                 if not allow_downtime:  # checked again below, because the snapshot takes time
                     _wait_until_safe_to_restart(cluster, cluster.configuration(), node)
+                if environment is None and not launcher.is_started:
+                    launcher.start(cluster.leader_report(seconds_left())[0].home)
                 _snapshot_before_restart(cohosted, allow_downtime)
                 for group, leaving in cohosted:
                     if not allow_downtime:
@@ -269,28 +287,42 @@ def restart_nodes(
                     _hand_over_leadership(group, leaving, on_progress)
                 on_progress(f"restarting node {node} ({len(done) + 1} of {len(done) + len(todo)})")
                 if environment is None:
-                    _restart(cluster, node, reports.get(node))
+                    _restart(cluster, node, launcher)
                 else:
-                    _recreate(cluster, node, environment)
+                    _restart_in_new_environment(cluster, node, environment)
                 restarted_hosts.add(getattr(cluster.actor(node), "host", None) if node in cluster.nodes else host)
             done.add(node)
             leader = cluster.leader(seconds_left())
 
 
-def restart_supervisor(cluster: GroupActors, environment: NewEnvironment | None) -> None:
-    """Restart the group's supervisor, if it has one, so that it runs the same code as the nodes."""
+def restart_supervisor(
+    cluster: GroupActors, environment: NewEnvironment | None, replace_supervisor: Callable[[str, Rules], None]
+) -> None:
+    """Recreate the group's supervisor, if it has one, so that it runs the same code as the restarted nodes."""
     supervisor = cluster._find_supervisor()
-    if supervisor is not None and environment is None:
-        ray.kill(supervisor, no_restart=False)
-    elif supervisor is not None and environment is not None:
-        status = result_of(
-            supervisor.status.remote(*[cluster.name] * is_shard(cluster.name)), RESTART_RECOVERY_TIMEOUT_SECONDS
-        )
-        rules = status.rules if isinstance(status, Supervision) else Rules()
+    if supervisor is None:
+        return
+    rules = _rules_of(cluster, supervisor)
+    if environment is None:
+        call_in_any_actor(node_actors(cluster), replace_supervisor, cluster.name, rules)
+    else:
         spec = membership.spec_of(cluster, cluster.leader(seconds_left()))
-        from rayraft.ray.control.supervisor import replace_supervisor  # that module is built on this one
-
         environment.call(spec, replace_supervisor, spec.group, rules)
+
+
+def _rules_of(cluster: GroupActors, supervisor: Any) -> Rules:
+    """Return the supervisor's rules, which only it knows. If it hangs, kill its process first. Raises NoQuorum."""
+    is_killed = False
+    for _ in poll():
+        status = result_of(supervisor.status.remote(), PRE_RESTART_WAIT_SECONDS)
+        if isinstance(status, Supervision):
+            return status.rules
+        if isinstance(status, ActorDiedError):  # it may have moved to another machine
+            supervisor = cluster._find_supervisor() or supervisor
+        if not is_killed:
+            ray.kill(supervisor, no_restart=False)
+            is_killed = True
+    raise NoQuorum(f"the nodes of {cluster.name!r} were restarted, but its supervisor is not responding: {status}")
 
 
 def _snapshot_seconds() -> float:
@@ -383,26 +415,55 @@ def _hand_over_leadership(cluster: GroupActors, node: NodeId, on_progress: Progr
         membership.transfer_leadership(cluster, successor)
 
 
-def _restart(cluster: GroupActors, node: NodeId, before: NodeReport | Exception | None) -> None:
-    """Kill a node's process and wait until the new process has caught up.
+def _restart(cluster: GroupActors, node: NodeId, launcher: Launcher) -> None:
+    """Replace a node's actor, and wait until the new one has caught up. Do nothing if the node has been removed."""
+    specs = _stop_for_restart(cluster, node)
+    if not specs:
+        return
+    old = actor_running_node(cluster.actor(node))
+    try:
+        cluster.admit(node, launcher.recreate(old, specs)[cluster.name, node])
+    except NameTaken:  # the supervisor or another restart was faster
+        cluster.look_again()
+    except BaseException:
+        ray.kill(old, no_restart=False)  # it must not stay stopped, if it still exists
+        raise
+    _wait_until_restarted(cluster, node)
 
-    Ray restarts the actor under the same name on the same machine. Stops waiting if another client removes the node.
+
+def _stop_for_restart(cluster: GroupActors, node: NodeId) -> list[NodeSpec]:
+    """Stop the nodes that share an actor with ``node``, and return their new specs, or none if it has been removed.
+
+    Only an actor knows its specs, so one that hangs is first killed, and restarted by Ray. Raises NoQuorum.
     """
-    ray.kill(cluster.actor(node), no_restart=False)
-    _wait_until_restarted(cluster, node, before.pid if isinstance(before, NodeReport) else 0)
-
-
-def _recreate(cluster: GroupActors, node: NodeId, environment: NewEnvironment) -> None:
-    """Replace a node's actor with one in ``environment``. Roll back if the node fails there."""
-    sharing = list(cohosted_nodes(cluster, node))
-    specs = sorted((membership.spec_of(*each) for each in sharing), key=lambda spec: shard_number_of(spec.group))
-    gather(
-        {number: group.actor(each).stop.remote() for number, (group, each) in enumerate(sharing)},
-        PRE_RESTART_WAIT_SECONDS,
+    is_killed = False
+    for _ in poll():
+        actors = dict(enumerate(group.actor(each) for group, each in cohosted_nodes(cluster, node)))
+        answers = gather({number: actor.spec.remote() for number, actor in actors.items()}, PRE_RESTART_WAIT_SECONDS)
+        errors = list(errors_by_node(answers).values())
+        if not errors:
+            gather({number: actor.stop.remote() for number, actor in actors.items()}, PRE_RESTART_WAIT_SECONDS)
+            specs = [with_current_protocol(spec) for spec in answers.values()]
+            return sorted(specs, key=lambda spec: shard_number_of(spec.group))
+        if isinstance(answers[0], (ActorDiedError, NodeRemoved)):
+            if _replacement_actor(cluster, node) is None:
+                return []
+        elif not is_killed:
+            ray.kill(cluster.actor(node), no_restart=False)
+            is_killed = True
+    raise NoQuorum(
+        f"node {node} of {cluster.name!r} did not restart in time, so no more nodes will be restarted: {errors[0]}"
     )
+
+
+def _restart_in_new_environment(cluster: GroupActors, node: NodeId, environment: NewEnvironment) -> None:
+    """Like `_restart`, with an actor in ``environment``. Roll back if the node fails there."""
+    specs = _stop_for_restart(cluster, node)
+    if not specs:
+        return
     try:
         cluster.admit(node, environment.recreate(actor_running_node(cluster.actor(node)), specs)[cluster.name, node])
-        _wait_until_restarted(cluster, node, 0)
+        _wait_until_restarted(cluster, node)
     except BaseException:
         with suppress(Exception), independent_deadline(RESTORE_PREFERRED_LEADERS_SECONDS):
             cluster.refresh()
@@ -412,8 +473,8 @@ def _recreate(cluster: GroupActors, node: NodeId, environment: NewEnvironment) -
         raise
 
 
-def _wait_until_restarted(cluster: GroupActors, node: NodeId, old_pid: int) -> None:
-    """Wait until the node runs under a PID other than ``old_pid`` and has caught up. Raises NoQuorum."""
+def _wait_until_restarted(cluster: GroupActors, node: NodeId) -> None:
+    """Wait until the node's new actor has caught up. Raises NoQuorum."""
     actor = cluster.actor(node)
     goal, failing_since = 0, FOREVER
     for _ in poll():
@@ -422,7 +483,7 @@ def _wait_until_restarted(cluster: GroupActors, node: NodeId, old_pid: int) -> N
             actor = _replacement_actor(cluster, node)
             if actor is None:
                 return
-        if isinstance(report, NodeReport) and report.pid != old_pid:
+        if isinstance(report, NodeReport):
             failing = report.state is NodeState.FAILED
             failing_since = min(failing_since, time.monotonic()) if failing else FOREVER
             # Until then the node may recover on its own.

@@ -352,6 +352,9 @@ def replace_supervisor(group: str, rules: Rules) -> None:
             raise NoQuorum(f"Ray did not stop the old supervisor of {group!r}. Call rayraft.start again")
 
 
+Cluster._replace_supervisor = replace_supervisor
+
+
 @cache
 def _actor_class() -> Any:
     return ray.remote(num_cpus=0)(Supervisor)

@@ -35,7 +35,7 @@ from rayraft.ray.admin.deadlines import (
 from rayraft.ray.admin.environments import NewEnvironment
 from rayraft.ray.admin.group import GroupActors, new_client, newest_class_report, serving_leader
 from rayraft.ray.admin.membership import DISK_SURVEY_TIMEOUT_SECONDS
-from rayraft.ray.admin.scale_and_restart import Progress, ignore_progress, restart_nodes, restart_supervisor
+from rayraft.ray.admin.scale_and_restart import Progress, ignore_progress, restart_nodes
 from rayraft.ray.admin.status_display import StatusDict
 from rayraft.ray.client.connection import run_with_timeout
 from rayraft.ray.discovery.binding import Binding
@@ -479,7 +479,7 @@ class ShardedCluster:
                 group.refresh()  # its hosts may have been replaced
                 restart_nodes(group, allow_downtime, on_progress, renewed, environment)
         with deadline(to_seconds(timeout)):
-            restart_supervisor(self.groups[0], environment)
+            self.groups[0]._restart_supervisor(environment)
 
     @normalize_arguments
     def upgrade(

@@ -61,7 +61,7 @@ class ObjectCluster(Cluster):
         object.__setattr__(self, "_first", first)
 
     def __reduce__(self) -> tuple[Callable[..., Any], tuple[Cluster]]:
-        return methodcaller("operator"), (self._first,)  # earlier versions lack this class
+        return methodcaller("operator"), (self._first,)
 
     def __getattribute__(self, name: str) -> Any:
         first = object.__getattribute__(self, "_first")
@@ -137,6 +137,9 @@ class ObjectCluster(Cluster):
             return self._all_shards().shutdown(*args, **kwargs)
         finally:
             self._close_clients()
+
+
+Cluster._object_cluster_class = ObjectCluster
 
 
 def _has_numbered_shards(name: str) -> bool:

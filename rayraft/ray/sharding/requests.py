@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from rayraft.errors import BadCall, BadConfiguration, CommandTimeout, NoQuorum, RayraftError
 from rayraft.machine.sharding.commands import RESHARD_REQUEST, ROUTING_TABLE
 from rayraft.machine.sharding.reshard_request import DONE, INTERRUPTED, ReshardRequest, decode_request
+from rayraft.ray.admin.actors import result_of
 from rayraft.ray.admin.deadlines import poll, seconds_left
 from rayraft.ray.discovery.names import find_supervisor
 from rayraft.ray.sharding.resharding import REQUEST_TIMEOUT_SECONDS, ReshardExecutor

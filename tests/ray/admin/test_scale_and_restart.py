@@ -137,7 +137,9 @@ def restart_every_process(handle: rayraft.Handle) -> None:
     leader = handle.cluster.leader()
     handle.cluster.prefer_leader(leader)
     before, said = pids(handle), list[str]()
+    actors = {*find_nodes(NAME).values()}
     handle.cluster.restart_nodes(on_progress=said.append)
+    assert actors.isdisjoint(find_nodes(NAME).values()), "an actor has kept the class that created it"
     after = pids(handle)
     assert [node for node in before if after[node] == before[node]] == [], "a process was not replaced"
     assert sorted(text.split()[2] for text in said if text.startswith("restarting")) == ["1", "3", "4"], said

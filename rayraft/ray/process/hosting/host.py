@@ -74,10 +74,7 @@ class Host:
         threading.Thread(target=_exit_with_main_thread, name="rayraft-end", daemon=True).start()
 
     def _has_left(self, spec: NodeSpec) -> bool:
-        """Return whether this host has permanently stopped the node.
-
-        Ray needs this method to restart hosts from earlier releases.
-        """
+        """Return whether this host has permanently stopped the node."""
         return has_tombstone(spec, self._name)
 
     async def call(self, group: str, node: NodeId, method: str, *arguments: Any) -> Any:
