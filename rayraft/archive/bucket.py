@@ -27,7 +27,7 @@ class StoreFailure(enum.Enum):
 
 def unavailable_error(message: str, failure: StoreFailure) -> ArchiveUnavailable:
     error = ArchiveUnavailable(message)
-    vars(error)["failure"] = failure.value  # neither a subclass nor an enum, which older versions could not unpickle
+    vars(error)["failure"] = failure.value
     return error
 
 

@@ -238,7 +238,7 @@ def closing_entry(point: RestorePoint, attachment: Attachment | None) -> Entry:
     """
     pause = [encode_timer_request([encode_call(PAUSE_RUNS, (), {})])] if attachment is None else []
     batch = CommandBatch(0, [encode_control(Attach(attachment, restored=True), 1), *pause])
-    data = encode_batch(astuple(batch)[:-1])  # without ``reload_triggers``, so that nodes of 1.1.0 build the same entry
+    data = encode_batch(astuple(batch)[:-1])  # without ``reload_triggers``, so that every release builds the same entry
     return Entry(point.last_index + 1, max(1, point.last_term), EntryKind.COMMAND, data)
 
 

@@ -174,7 +174,7 @@ def _new_probe() -> Callable[[Any, str], dict[str, Any]]:
 
         tls = os.environ.get("RAY_USE_TLS", "0").lower() in ("1", "true")
         facts: dict[str, Any] = {"tls": tls, "ray": ray.__version__, "python": platform.python_version()}
-        # Each of these may be unavailable on an older version or another operating system.
+        # Each of these may be unavailable in another environment or operating system.
         with contextlib.suppress(Exception):
             facts |= {"rayraft": __version__, "rocksdict": version("rocksdict")}
         with contextlib.suppress(Exception):

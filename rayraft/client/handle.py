@@ -298,7 +298,7 @@ class Handle:
         return f"<rayraft handle of {self.name!r}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle the handle as a call to `_rebuild`. Trailing defaults are omitted, so earlier releases can load it."""
+        """Pickle the handle as a call to `_rebuild`. Trailing defaults are omitted, as in stored handles."""
         optional: tuple[Any, ...]
         if self._key is not None:
             optional = (self._fence, self._access.durability, tuple(self._key))

@@ -44,7 +44,7 @@ class Kind(enum.IntEnum):
     DEADMAN = 9  # its number is the node that holds this connection until its process exits
     CONTROL = 10  # client to gateway (`rayraft.gateway.protocol`)
     HEARTBEAT = 11  # gateway to client; its number is that of the last call received
-    ROUND_TRIPS_REQUEST = 12  # leader to client or follower; its number is 0, which older clients ignore
+    ROUND_TRIPS_REQUEST = 12  # leader to client or follower; its number is 0
     ROUND_TRIPS = 13  # the answer (`rayraft.links.round_trips`)
     # `FrameReader` consumes these (`rayraft.links.pieces`).
     LARGE = 14  # its number is that of the frame that it announces

@@ -39,7 +39,7 @@ _TCP_OPTIONS = {  # each is set if the system supports it
     "TCP_USER_TIMEOUT": DEAD_CONNECTION_SECONDS * 1000,  # defaults to minutes; overrides the probe count
 }
 _HELLO = struct.Struct("<8s32sHHQ")
-_PEER_TAG = b"raftpeer"  # prefixes a peer's nonce, where older versions ignore it
+_PEER_TAG = b"raftpeer"  # prefixes a peer's nonce
 HELLO_BYTES, PROOF_BYTES = _HELLO.size, 32
 WELCOME_BYTES = HELLO_BYTES + PROOF_BYTES
 

@@ -36,7 +36,7 @@ class Attachment(msgspec.Struct, frozen=True):
     cluster_id: str
     epoch: int
     fenced: str = ""  # why the group must reject all calls
-    launch: str = ""  # the `NodeSpec.launch` of the nodes that may upload. Older versions ignore it
+    launch: str = ""  # the `NodeSpec.launch` of the nodes that may upload
 
 
 class Attach(msgspec.Struct, frozen=True, tag=True):

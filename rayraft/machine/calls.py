@@ -501,7 +501,7 @@ def encode_tracebacks(tracebacks: Mapping[int, str]) -> bytes:
 
 
 def encode_warnings(tracebacks: Mapping[int, str], warnings: Iterable[str]) -> bytes:
-    """Encode what follows pickled results if the caller must be warned. Older clients read only the tracebacks."""
+    """Encode what follows pickled results if the caller must be warned."""
     return pickle.dumps(dict(tracebacks), PICKLE_PROTOCOL) + pickle.dumps([*warnings], PICKLE_PROTOCOL)
 
 

@@ -70,7 +70,7 @@ class KeyRecord(msgspec.Struct, array_like=True, gc=False, omit_defaults=True):
 
 
 _Records = dict[int, list[KeyRecord]]  # by scope
-# Records with batches are inside a list. Older versions then refuse them, instead of ignoring the field.
+# Records with batches are inside a list.
 _decode_records = msgspec.msgpack.Decoder(_Records | tuple[_Records]).decode
 _decode_replies = msgspec.msgpack.Decoder(list[tuple[bytes, bytes]]).decode
 
@@ -262,7 +262,7 @@ class IdempotencyKeys:
     def merge(self, exported: bytes, now: int) -> None:
         """Add the result of another shard's `export`. Raise BadCall if a node of this shard cannot read it."""
         records = _decode(exported)
-        if APPLY_CONTEXT.predates(KEY_RULES) and _has_batches(records):  # older nodes raise this type too
+        if APPLY_CONTEXT.predates(KEY_RULES) and _has_batches(records):
             raise BadCall(
                 "the idempotency keys of batches cannot move to a shard that may have a node with rayraft 1.2.0 or "
                 "older. Upgrade the nodes with `rayraft restart NAME`, start or remove any that is down, and reshard "

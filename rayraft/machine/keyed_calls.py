@@ -57,7 +57,7 @@ class KeyedCalls:
 
         The call in `KEY_PROBE` is empty.
         """
-        if APPLY_CONTEXT.predates(ACTOR_RULES):  # older nodes raise this type too
+        if APPLY_CONTEXT.predates(ACTOR_RULES):
             raise BadCall(OLD_NODES_MESSAGE)
         if not encoded:
             return None

@@ -48,7 +48,7 @@ from rayraft.util.buffers import LARGE_BYTES, join
 _OK_REPLY = reply(Status.OK)
 _COMMAND_ENTRY_KIND = EntryKind.COMMAND  # an enum member lookup costs a call in Python 3.11
 _LENGTH_PREFIX = struct.Struct("<Q")
-_FRAGMENTS_FOLLOW = _LENGTH_PREFIX.pack(0)  # older versions fail on it, as an empty session table
+_FRAGMENTS_FOLLOW = _LENGTH_PREFIX.pack(0)  # stands where the length of the session table would be
 
 
 def _read_preamble(stream: BinaryIO) -> tuple[Reassembly, bytes]:

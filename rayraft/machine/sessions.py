@@ -33,7 +33,7 @@ class Session(msgspec.Struct, array_like=True):
 class SessionTableSnapshot(msgspec.Struct, array_like=True, omit_defaults=True):
     time: int
     sessions: list[tuple[int, Session]]
-    archive: bytes = b""  # the `ArchiveState`, which older versions ignore
+    archive: bytes = b""  # the `ArchiveState`
     environment: tuple[int, dict[str, str]] | None = None  # a term and its leader's packages; likewise ignored
     digest_tag: str = ""  # the tag under which the rows on disk were hashed; likewise ignored
     rules: int = 0  # likewise ignored
@@ -78,7 +78,7 @@ class SessionTable:
         self._sessions: dict[int, Session] = {}
         self._expiry_heap: list[tuple[int, int]] = []  # a heap of (time, session)
         # The version of command behavior (`CommandBatch.rules`) in the last entry. It is kept here to be saved with
-        # the table, but is not in the digest, because older versions lack it.
+        # the table, but is not in the digest, because logged digests were computed without it.
         self.rules = 0
         self.time = 0
         # Not replicated. A group that was started without shards uses `SHARDED_ONLINE_REPLY` instead.
@@ -190,7 +190,7 @@ class SessionTable:
     ) -> bytes:
         """Encode the table for a snapshot. The arguments are stored beside it (`SessionTableSnapshot`)."""
         sessions = list(self._sessions.items())
-        if not (environment or digest_tag or self.rules):  # leave out the later fields, as older versions do
+        if not (environment or digest_tag or self.rules):  # the later fields all have their defaults
             return msgspec.msgpack.encode((self.time, sessions, archive))
         snapshot = SessionTableSnapshot(self.time, sessions, archive, environment, digest_tag, self.rules)
         return msgspec.msgpack.encode(snapshot)

@@ -93,7 +93,7 @@ class Upgrades:
     def _rollout(self, packed: bytes) -> Rollout | None:
         """Return the rollout that a packed class belongs to, or None if this group is not a shard.
 
-        A client of an earlier release copies the first shard's class, with its rollout, to such a group.
+        In an old log, the first shard's class may have been copied to such a group with its rollout.
         """
         return rollout_of(packed) if self._instance.services.shard.initial_shard_count else None
 

@@ -192,8 +192,8 @@ class HeartbeatResponse(Message, frozen=True, array_like=True, tag=6):
     stamp: float = 0.0
     echo: float = 0.0
     silence: float = 0.0
-    rules: int = 0  # the follower's `Raft.rules`; older versions ignore and omit it
-    syncing: bool = False  # an acknowledgment is waiting for the follower's disk; older versions ignore and omit it
+    rules: int = 0  # the follower's `Raft.rules`
+    syncing: bool = False  # an acknowledgment is waiting for the follower's disk
 
 
 class InstallSnapshot(Message, frozen=True, array_like=True, tag=7):
@@ -246,7 +246,7 @@ class StateDigest(Message, frozen=True, array_like=True, repr_omit_defaults=True
 
     index: int
     digest: bytes
-    # A tag and the digest to use with it. Older versions ignore this. Unlike an `Extension`, it needs no link.
+    # A tag and the digest to use with it.
     tagged: tuple[str, bytes] | None = None
 
 

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from rayraft.ray.discovery.registry import GroupRecord
 
 Reports: TypeAlias = Mapping[NodeId, NodeReport | Exception]
-# Identifies a `slow_command_error`, which has no class of its own because older clients could not unpickle one.
+# Identifies a `slow_command_error`, which has no class of its own.
 SLOW_COMMAND_TEXT = "has been running for at least"
 
 

@@ -91,8 +91,7 @@ class ReplicaStatus:
     honoured: tuple[RepairKey, ...] = ()  # the repairs applied since its state was last loaded
     archive: ArchiveStatus | None = None
     disk_state_bytes: int = 0  # the size of the database behind its DiskDicts
-    # The committed hold that this node has stored and still obeys (`rayraft.raft.repairs.Hold`). These are plain values
-    # because older clients cannot unpickle a new class.
+    # The committed hold that this node has stored and still obeys (`rayraft.raft.repairs.Hold`).
     hold_index: int = 0
     hold_target: int = 0
     hold_nodes: tuple[NodeId, ...] = ()

@@ -47,7 +47,7 @@ UTC: Final = ZoneInfo("UTC")
 class Scheduler:
     """A schedule's options, and the workflow that drives it if the coordinator has no `Features.schedules`.
 
-    Stored runs refer to this class and its fields by name, and clients of earlier versions load it for `next_run`.
+    Stored runs refer to this class and its fields by name.
     """
 
     name: str

@@ -59,7 +59,7 @@ class StepFunction(Generic[Arguments, Value]):
     timeout: float | None = None
     spill_dir: str | None = None
     is_local: bool = False  # defined inside a running workflow, so its closure is part of the run's state
-    task: None = None  # read by workers of earlier versions
+    task: None = None  # unused, but stored steps have it
 
     def __init__(self, function: Callable[Arguments, Value], options: dict[str, Any]) -> None:
         functools.update_wrapper(self, function)

@@ -86,6 +86,8 @@ def test_new_nodes_inherit_the_runtime_env_of_the_group_until_a_restart_sets_ano
 
     # The command passes the environment to `ray.init`, so it needs a process that is not connected yet.
     restart = [sys.executable, "-m", "rayraft.cli", "restart", "bank", "--address", address, "--allow-downtime"]
+    subprocess.run(restart, check=True)  # the only node's new actor does not take over the command's environment
+    assert environments(bank) == {("first", None, "v1")}
     refused = subprocess.run([*restart, "--runtime-env", tmp_path / "broken.yaml"], capture_output=True, text=True)
     assert (refused.returncode, "rates" in refused.stderr) == (2, True), refused.stderr
     assert environments(bank) == {("first", None, "v1")}

@@ -47,7 +47,7 @@ class PollResponse(msgspec.Struct, frozen=True, array_like=True):
     the object's ``scan`` query, or empty if the class has none.
 
     ``trust`` applies to a process that polls for events addressed to it. The group will not declare the process dead
-    within this many seconds of the poll (`rayraft.replica.client_liveness`). Nodes of older versions send None.
+    within this many seconds of the poll (`rayraft.replica.client_liveness`).
 
     ``old`` maps the numbers of deletion events to the previous values.
     """

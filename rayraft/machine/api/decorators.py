@@ -25,7 +25,7 @@ _DESCRIPTOR_TYPES = (staticmethod, classmethod, property)
 class Mark:
     """The metadata that the decorators attach to a method.
 
-    Nodes store it with the class. Older versions have no ``route`` or ``when`` slot, so these are set only if used.
+    Nodes store it with the class. ``route`` and ``when`` are set only if used, so they may be missing.
     """
 
     __slots__ = ("atomic", "is_command", "route", "when")

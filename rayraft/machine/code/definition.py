@@ -1,11 +1,11 @@
 """The definition of a script class, which decides whether two copies of it are the same class.
 
 A client computes a class's stamp when it first sends the class, and then sends it as an attribute. So every node gets
-the same definition, however the class changes later. Nodes compute the stamp of a class from an earlier release.
+the same definition, however the class changes later. Nodes compute the stamp of a class in an old log.
 Stamps are stored in logs and snapshots: changing how they are computed makes stored instances unequal to new ones.
 
 Closures and globals, including enums, do not count. They can differ between two runs of an unchanged script, and
-earlier releases ignore them, so counting them loses stored keys and makes replicas diverge in a rolling upgrade.
+stored stamps ignore them, so counting them loses stored keys and makes replicas diverge in a rolling upgrade.
 """
 
 from __future__ import annotations

@@ -110,7 +110,7 @@ def _live_holds(shard: Shard) -> dict[str, int]:
 
 
 def _require_current_nodes() -> None:
-    if APPLY_CONTEXT.predates(ACTOR_RULES):  # older nodes raise this type for an unknown command
+    if APPLY_CONTEXT.predates(ACTOR_RULES):  # an old log must replay with the same refusal
         raise BadCall("this command needs a version of rayraft newer than 1.1.0 on every node")
 
 
@@ -128,7 +128,7 @@ def compare_and_swap_manifest(services: Services, revision: int, manifest: bytes
 
 
 def _list_shards_of_table(shard: Shard) -> None:
-    """Keep the manifest in step with the table, even if a client of an earlier release reshards the object."""
+    """Keep the manifest in step with the table, even in an old log whose reshard did not update it."""
     if shard.manifest:
         count = len(decode_table(shard.table).joined) if shard.table else shard.initial_shard_count
         if len((manifest := decode_manifest(shard.manifest)).shard_ids) != count:

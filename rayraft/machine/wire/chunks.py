@@ -18,7 +18,7 @@ FETCH_LONG_POLL_SECONDS = 1.0  # how long a node holds a fetch while the query i
 
 _FETCH_REQUEST_FORMAT = struct.Struct("<cQQ")
 _CHUNK_HEADER = struct.Struct("<BQQQ")
-# Older nodes accept no extra field in the query header, so the flags overwrite the low bytes of ``max_age``. This
+# The query header has a fixed size, so the flags overwrite the low bytes of ``max_age``. This
 # changes it by less than one part per million.
 _MAGIC, _FLAGS_OFFSET, _RESENT = b"\xa7\x5e\xc1", 4, 1
 

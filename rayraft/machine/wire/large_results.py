@@ -29,7 +29,7 @@ LARGE_BUFFER_BYTES = 128 << 10  # larger than any pickle frame, and passed to th
 TIME_LIMIT_EXEMPT_BYTES = 1 << 20  # exempt from the time limit, so a busy machine never defers a small result
 CALLS_PER_SIZE_CHECK = 16  # a packet's results exceed the budget by at most this many
 SMALL_CALLS_PER_SIZE_CHECK, SMALL_RESULT_BYTES = 128, 512  # the same after small results, which are cheap to compute
-MAX_REPLY_BYTES = 1000 << 20  # per query and per segment; fits in one frame, which is how older clients receive it
+MAX_REPLY_BYTES = 1000 << 20  # per query and per segment; fits in one frame
 PAGINATION_ADVICE = (
     "Request less data per call: rayraft.iterate(kv, prefix) pages through a KeyValue, and your own query can take "
     "a limit and a key to start after"

@@ -158,7 +158,7 @@ class Consistency(enum.IntEnum):
 class QueryHeader(NamedTuple):
     """How to serve a query. ``max_age`` is the staleness bound in seconds, for STALE only.
 
-    A linearizable read may set it to `MONITORING_READ`, which older versions ignore.
+    A linearizable read may set it to `MONITORING_READ`.
     """
 
     consistency: Consistency
@@ -200,7 +200,7 @@ def is_monitoring_read(data: bytes) -> bool:
 class Fragment(msgspec.Struct, frozen=True):
     """The bytes at ``offset`` of a request of ``total`` bytes (`rayraft.machine.wire.fragments`).
 
-    It is a map where older versions expect a list, so they fail instead of skipping the request.
+    It is encoded as a map, which tells it from a list of requests.
     """
 
     offset: int
@@ -234,7 +234,7 @@ class CommandBatch(msgspec.Struct, frozen=True, array_like=True):
     user's class. For the latter, ``seed`` holds random bytes for `rayraft.uuid4`.
     ``rules`` is the version of the rules that the commands run under, at most `LATEST_RULES`.
     ``execution`` is for `rayraft.replica.faults.replay_check`. ``reload_triggers`` is set during a reshard.
-    Older versions ignore and omit the fields that they lack.
+    Entries of older versions lack the later fields.
     """
 
     time: int
@@ -291,8 +291,8 @@ def reply(status: Status, body: bytes = b"") -> bytes:
 
 
 WRONG_SHARD_REPLY = reply(Status.WRONG_SHARD)
-# Means WRONG_SHARD, from a group that was started without shards. Clients of older releases, which cannot follow the
-# keys, raise it as an error. Newer clients compare the bytes, so they must not change.
+# Means WRONG_SHARD, from a group that was started without shards.
+# Clients compare the bytes, so they must not change.
 SHARDED_ONLINE_REPLY = reply(
     Status.REFUSED,
     b"WrongVersion: this group has been sharded, and this client's version of rayraft cannot reach the other shards. "

@@ -11,8 +11,7 @@ from rayraft.machine.wire.archived_calls import ArchivedCall, envelop
 class SparePoll(Poll, frozen=True, array_like=True):
     """A poll for the next events of a topic that arrive while no regular poll waits for them.
 
-    The response is only an early copy: the next regular poll gets the same events. Nodes of older versions ignore
-    ``spare`` and respond immediately, without events.
+    The response is only an early copy: the next regular poll gets the same events.
     """
 
     spare: bool = False

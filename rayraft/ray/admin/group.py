@@ -389,7 +389,7 @@ def _actors_are_dead(answers: Mapping[NodeId, Any]) -> bool:
 
 
 def cluster_id_in(reports: Reports) -> str:
-    """Return the cluster ID that most nodes report, or "". A node of an older version may run on a foreign disk."""
+    """Return the cluster ID that most nodes report, or "". A node with an old spec may run on a foreign disk."""
     counts = Counter(report.identity.cluster_id for report in received_reports(reports).values() if report.identity)
     return max(counts, key=counts.__getitem__, default="")
 

@@ -29,7 +29,7 @@ def change_members(cluster: GroupActors, decide: Callable[[Configuration], Chang
     """Commit the change that ``decide`` returns for the current membership, as a compare-and-swap.
 
     If the membership changes first, ``decide`` is called again. After a lost reply, it sees the result of its own
-    request. It refuses by raising. An older leader does not compare, which leaves a race of one round trip.
+    request. It refuses by raising.
     """
     for _ in poll():
         now = cluster.configuration()

@@ -20,7 +20,7 @@ class StatusDict(dict[int, Any]):
         self.update({key: StatusDict(each, f"{name}#{key}") for key, each in self.items() if type(each) is dict})
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return dict, (dict(self),)  # earlier versions lack this class
+        return dict, (dict(self),)  # the receiver needs no rayraft to load it
 
     def _table_and_notes(self) -> tuple[Table, list[str]]:
         from rayraft.ray.admin.group_status import MEMBER_COLUMNS, GroupStatus, shard_table  # Rich is slow to import

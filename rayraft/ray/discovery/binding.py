@@ -175,7 +175,7 @@ def _ask_nodes(actors: list[Any]) -> Ancestry | None:
         return None
     if spec.cluster_id:
         return Ancestry(spec.cluster_id, spec.ancestors)
-    identities = (report.identity for report in _replies(actors, "report"))  # the nodes run an older version
+    identities = (report.identity for report in _replies(actors, "report"))  # an older version wrote the spec
     return next((Ancestry(each.cluster_id, (each.recovered_from,)) for each in identities if each is not None), None)
 
 

@@ -6,7 +6,7 @@ import functools
 import logging
 import os
 import socket
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from rayraft.links.credentials import TlsCredentials
@@ -33,13 +33,9 @@ class Offer:
     cluster_id: str = ""  # the group of the node that holds ``key``
     tls: bool = False  # whether the node requires TLS
 
-    def __reduce_ex__(self, protocol: object) -> Any:
-        """Pickle a TLS offer so that a version without TLS links, which would ignore ``tls``, reads None."""
-        return (_TlsOfferLoader(), (tuple(asdict(self).items()),)) if self.tls else self.__reduce__()
-
     @staticmethod
     def _load_tls(values: tuple[tuple[str, Any], ...]) -> Any:
-        """Unpickle a TLS offer. Pickles refer to this method by name."""
+        """Unpickle a TLS offer from a node of 1.3, whose pickle refers to this method by name."""
         return _made(Offer, dict(values))
 
     def connect(
@@ -57,16 +53,6 @@ class Offer:
             )
         party = replace(local_link_party(node), is_peer=is_peer)
         return connect((self.host, self.port), self.key, party, timeout_s, credentials)
-
-
-class _TlsOfferLoader:
-    """Unpickles as `Offer._load_tls`, or as a function that returns None in a version without that method."""
-
-    def __call__(self) -> None:
-        """Pickle accepts only a callable."""
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return getattr, (Offer, "_load_tls", {}.get)
 
 
 def ray_credentials() -> TlsCredentials | None:

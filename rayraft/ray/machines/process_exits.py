@@ -27,7 +27,7 @@ def query_process_exits(group: str, nodes: Iterable[NodeId], processes: Collecti
     """
     calls = []
     for node in nodes:
-        with contextlib.suppress(Exception):  # the node is down or runs an older version
+        with contextlib.suppress(Exception):  # the node is down
             calls.append(node_handle(group, node).which_ended.remote(list(processes)))
     exited = _collect_exit_statuses(calls, len(processes), NODE_TIMEOUT_SECONDS)
     hosts = {host_of(process) for process in processes if process not in exited}

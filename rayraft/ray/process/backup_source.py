@@ -131,7 +131,7 @@ class BackupSource:
         """Return the chunk at ``offset``, or empty bytes at the end of the file."""
         with self._lock:
             self._validate_ticket(ticket)
-            if self._group != self._expected_group:  # an older client would replace a complete backup with it
+            if self._group != self._expected_group:  # the caller could take the file for the whole object
                 raise WrongVersion(
                     f"{self._spec.group!r} has been sharded, and this client would back up only its first shard. "
                     "Upgrade rayraft on the client"

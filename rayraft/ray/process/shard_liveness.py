@@ -35,4 +35,4 @@ def _ask_leader(groups: Groups, group: str, processes: list[str]) -> TimeoutRepo
     for call in as_completed(calls, LEADER_TIMEOUT_SECONDS):
         if call.exception() is None and call.result() is not None:
             return TimeoutReport(*call.result())
-    raise ConnectionError(f"{group} has no leader, or its leader runs an older version")
+    raise ConnectionError(f"{group} has no leader")

@@ -41,7 +41,7 @@ from rayraft.raft.types import NO_NODE, AnyMessage, AppendResponse, NodeId, Requ
 from rayraft.storage.guards.lineage import DiskLineage, Position
 from rayraft.storage.guards.lineage_store import LineageStore
 
-# A stamp travels as the digest of an entry that cannot exist, which nodes of older versions ignore.
+# A stamp travels as the digest of an entry that cannot exist.
 STAMP_INDEX = -1
 GRACE_ELECTION_TIMEOUTS = 3  # how long after the first answer a node on probation waits for the other voters
 UNKNOWN_PEER_ELECTION_TIMEOUTS = 15  # how long a sole voter waits for nodes that its log does not mention

@@ -22,7 +22,7 @@ from rayraft.raft.raft import Raft
 from rayraft.raft.types import AnyMessage, NodeId, StateDigest
 from rayraft.replica.faults.divergence import Divergence
 
-# The tag of a `StateDigest` that holds samples. Its index is that of a command, so older versions ignore it.
+# The tag of a `StateDigest` that holds samples. Its index is that of the last sampled command.
 SAMPLES_TAG = "samples"
 DIVERGENCE_SUBJECT = "divergence"  # a key of `CommandObserver.warnings`
 MAX_SAMPLES = 256  # kept per node
@@ -76,7 +76,7 @@ class EarlyCheck:
         raft = self._raft
         samples = self._observer.samples
         self._observer.samples = []
-        # The caller ensures that there is a sample. A command's index makes older versions ignore the message.
+        # The caller ensures that there is a sample.
         last_index, _ = samples[-1].position
         tagged = (SAMPLES_TAG, msgspec.msgpack.encode(samples))
         self._send([StateDigest(raft.term, raft.id, node, last_index, b"", tagged) for node in self._peers()])

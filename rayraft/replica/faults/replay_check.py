@@ -37,7 +37,7 @@ from rayraft.storage.crash_marker import CrashMarker
 
 log = logging.getLogger("rayraft")
 REPORT_DELAY_SECONDS = 0.5  # without further commands, after which the last outcomes get an entry of their own
-MAX_UNCONFIRMED_OUTCOMES = 10_000  # a leader of an older version logs none
+MAX_UNCONFIRMED_OUTCOMES = 10_000  # the log of an older version confirms none
 MAX_ERROR_CHARS = 300
 
 

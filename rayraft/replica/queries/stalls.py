@@ -10,8 +10,8 @@ from rayraft.raft.raft import Raft
 from rayraft.raft.types import AnyMessage, NodeId, StateDigest
 from rayraft.replica.clock import TurnClock
 
-# A stall report is a `StateDigest` with this pseudo-index, which older versions ignore. In place of a digest it has the
-# names of the methods, or nothing once the stall is over.
+# A stall report is a `StateDigest` with this pseudo-index. In place of a digest it has the names of the methods, or
+# nothing once the stall is over.
 STALL_REPORT_INDEX = -2  # the disk guard's stamps use -1
 REPORT_INTERVAL_FRACTION = 0.1  # of the election timeout
 REPORT_LIFETIME_SECONDS = 10.0  # long enough for a node that has exited to restart

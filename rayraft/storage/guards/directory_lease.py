@@ -50,7 +50,7 @@ class LeaseOwner(msgspec.Struct, frozen=True):
 
 class _StoredOwner(LeaseOwner, frozen=True):
     inode: int = 0  # the lease file's inode when it was created
-    locked: bool = False  # see `LeaseState.has_kernel_lock`; older releases neither write nor read this
+    locked: bool = False  # see `LeaseState.has_kernel_lock`; the leases of older releases lack this
     directory: str = ""  # the real path that the holder used
 
 

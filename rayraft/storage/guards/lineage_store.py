@@ -32,7 +32,7 @@ class LineageRecord(msgspec.Struct, frozen=True, kw_only=True):
     lineages: dict[NodeId, DiskLineage] = {}
     stale: str = ""  # why this disk must never be used again, if it was found to be out of date
     split: str = ""  # why the group has stopped, if it may have two histories
-    launch: str = ""  # the last cold start in which this disk passed probation; older versions ignore it
+    launch: str = ""  # the last cold start in which this disk passed probation
     format: int = LINEAGE_FORMAT_VERSION
 
 

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 # The history key of the nonce, and the prefix of the notes of transactions. It is stored. These entries are end records
 # without a request, which the coordinator drops at every retry and rewind (`reopen_holdings`), whichever version of
-# rayraft asks for it. Earlier workers ignore them.
+# rayraft asks for it.
 NONCE: Final = f"{HOLDING}keys"
 PROBE_INTERVAL_SECONDS = 10.0  # while a group refuses keys, because each probe costs a commit
 
@@ -41,7 +41,7 @@ class CommandKeys:
         self._next_probe_at: dict[str, float] = {}  # by the name of a call whose group has refused keys
 
     def key_for(self, claim: HistorySlot, target: Any) -> CommandKey | None:
-        """Return the key of a new call to a handle or method, or None if a node of its group predates keys.
+        """Return the key of a new call to a handle or method, or None if its group's rules predate keys.
 
         May block, and raise what a call to that group raises.
         """

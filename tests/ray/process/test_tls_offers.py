@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import pickle
+from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 
@@ -34,13 +35,9 @@ def is_fully_linked(loop: RaftLoop) -> bool:
     return bool(loop.run(lambda _: len(peers) == 2 and all(peer.links and peer.deadman for peer in peers)))
 
 
-def test_tls_connection_offer_unpickles_as_none_on_a_version_without_tls_support(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    pickled = pickle.dumps([TLS_OFFER, PLAIN_OFFER])
-    assert pickle.loads(pickled) == [TLS_OFFER, PLAIN_OFFER]
-    monkeypatch.delattr(Offer, "_load_tls")
-    assert pickle.loads(pickled) == [None, PLAIN_OFFER]
+def test_offer_keeps_its_tls_requirement_when_pickled() -> None:
+    assert pickle.loads(pickle.dumps([TLS_OFFER, PLAIN_OFFER])) == [TLS_OFFER, PLAIN_OFFER]
+    assert Offer._load_tls(tuple(asdict(TLS_OFFER).items())) == TLS_OFFER
 
 
 @pytest.mark.parametrize(("value", "offer"), [("1", PLAIN_OFFER), ("True", PLAIN_OFFER), ("0", TLS_OFFER)])

@@ -370,7 +370,6 @@ class Mover:
             "compared": view.compared_rows,
             "reloads": self._reloader.is_slow,
             "keys": keys.count,
-            # An older node may become the leader, and would reject the argument.
             "keys mark": mark if APPLY_CONTEXT.rules >= KEY_RULES else b"",
         }
 
