@@ -1,7 +1,7 @@
 # Start with `make demo` and `make test`. Every target creates the virtual environment and installs what it needs.
 PYTHON ?= python3
 VENV ?= .venv
-# Extra pip requirements that pin versions: PINS='ray==2.49.0'.
+# Extra pip requirements that pin versions: PINS='ray==2.54.0'.
 PINS ?=
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
@@ -111,7 +111,7 @@ soak-bench: $(STAMP)
 
 # The oldest and newest supported versions. Both Python versions must be installed.
 test-range:
-	$(MAKE) test VENV=.venv-oldest PYTHON=python3.10 PINS='ray==2.49.0'
+	$(MAKE) test VENV=.venv-oldest PYTHON=python3.10 PINS='ray==2.54.0'
 	$(MAKE) test VENV=.venv-newest PYTHON=python3.14
 
 # Regenerates the reference pages, then builds the site.

@@ -180,9 +180,7 @@ class _Attempt:
             raise
         except Exception as error:
             return self._fail(error)
-        # Versions of Ray without this method deliver the result of a task that is cancelled while it runs.
-        is_canceled = getattr(ray.get_runtime_context(), "is_canceled", None)
-        if is_command and is_canceled is not None and is_canceled():
+        if is_command and ray.get_runtime_context().is_canceled():
             _log_dropped(self.name, result)
         return result
 

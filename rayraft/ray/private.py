@@ -1,12 +1,14 @@
 """Every use of Ray's private API, so that a Ray upgrade is checked in one place.
 
-Each function has a `_fallback`: what it returns if this version of Ray lacks the API.
+An API that this version of Ray lacks raises `UnsupportedRay`. A state in which there is nothing to ask, such as no
+connection to Ray, is tested for explicitly.
 """
 
 from __future__ import annotations
 
-import copy
+import contextlib
 import functools
+import inspect
 import json
 import logging
 import sys
@@ -17,6 +19,8 @@ from typing import Any, BinaryIO, ParamSpec, TypeVar
 
 import ray
 
+from rayraft.errors import RayraftError
+
 log = logging.getLogger("rayraft")
 Arguments = ParamSpec("Arguments")
 T = TypeVar("T")
@@ -24,31 +28,69 @@ T = TypeVar("T")
 CLIENT_WORKER_MODULE = "ray.util.client.worker"  # Ray imports it when it first opens a Ray Client connection
 CLIENT_SERVER_MODULE = "ray.util.client.server"  # only benchmarked, and reported as failed if it does not start
 HEAD_SERVICE_METHOD = "/ray.rpc.NodeInfoGcsService/GetClusterId"  # tells the head's port from Ray Client's
-API_ERRORS = ImportError, AttributeError, TypeError  # a name or a signature has changed
+TESTED_VERSIONS = "ray>=2.54,<2.62"
+API_ERRORS = ImportError, AttributeError, TypeError, KeyError  # a name, a signature or a field has changed
 _attach_lock = threading.RLock()
 
 
-def _fallback(
-    default: Any, errors: tuple[type[Exception], ...] = API_ERRORS
-) -> Callable[[Callable[Arguments, T]], Callable[Arguments, T]]:
+class UnsupportedRay(RayraftError):
+    """The installed Ray lacks a private API that rayraft needs. Code that tolerates Ray's failures must pass it on."""
+
+
+class _NotConnected(Exception):
+    """This process has no connection to Ray."""
+
+
+def _private_api(function: Callable[Arguments, T]) -> Callable[Arguments, T]:
+    """Make ``function`` report a change in Ray's API as UnsupportedRay."""
+
+    @functools.wraps(function)
+    def checked(*args: Arguments.args, **kwargs: Arguments.kwargs) -> T:
+        try:
+            return function(*args, **kwargs)
+        except API_ERRORS as error:  # its message may quote a runtime environment, which may hold secrets
+            raise UnsupportedRay(
+                f"Ray {ray.__version__} lacks a private API that rayraft needs ({type(error).__name__} in "
+                f"{function.__qualname__}). Upgrade rayraft, or run `pip install '{TESTED_VERSIONS}'` on every machine"
+            ) from error
+
+    return checked
+
+
+def _if_head_fails(default: T) -> Callable[[Callable[Arguments, T]], Callable[Arguments, T]]:
+    """Make a function return ``default`` if the head does not answer, which Ray reports with many different errors."""
+
     def decorate(function: Callable[Arguments, T]) -> Callable[Arguments, T]:
         @functools.wraps(function)
-        def guarded(*args: Arguments.args, **kwargs: Arguments.kwargs) -> T:
+        def tolerant(*args: Arguments.args, **kwargs: Arguments.kwargs) -> T:
             try:
                 return function(*args, **kwargs)
-            except errors as error:  # its message may quote a runtime environment, which may hold secrets
-                log.debug("%s failed with Ray %s: %s", function.__name__, ray.__version__, type(error).__name__)
-                return copy.copy(default)  # type: ignore[no-any-return]
+            except UnsupportedRay:
+                raise
+            except Exception as error:
+                log.debug("%s got no answer from the Ray head: %s", function.__name__, type(error).__name__)
+                return default
 
-        return guarded
+        return tolerant
 
     return decorate
+
+
+def _require(owner: object, name: str) -> None:
+    """Raise AttributeError for a missing attribute whose later use would not reveal that, such as an assignment."""
+    getattr(owner, name)
+
+
+def _connected_worker() -> Any:
+    """Return Ray's state of this driver or worker, or None if it is not connected, or only through Ray Client."""
+    worker = ray._private.worker.global_worker
+    return worker if worker.connected else None
 
 
 # --- connecting -------------------------------------------------------------------------------------------------------
 
 
-@_fallback(False)
+@_private_api
 def set_uv_run_hook(is_enabled: bool) -> bool:
     """Set whether `ray.init` under ``uv run`` uploads the current directory. Return the previous setting.
 
@@ -60,7 +102,7 @@ def set_uv_run_hook(is_enabled: bool) -> bool:
     return was_enabled
 
 
-@_fallback(None)
+@_private_api
 def driver_pid() -> int | None:
     """Return the PID of the driver of this process's job, also in its tasks and actors."""
     job = ray.get_runtime_context().get_job_id()
@@ -70,42 +112,64 @@ def driver_pid() -> int | None:
 # --- the Ray head -----------------------------------------------------------------------------------------------------
 
 
-@_fallback(None)
+@_private_api
+def _call_internal_kv(name: str, *arguments: bytes | str, **options: Any) -> Any:
+    """Call a function of Ray's key-value module, which also works through Ray Client. Raise _NotConnected."""
+    from ray.experimental import internal_kv
+
+    function = getattr(internal_kv, name)
+    try:
+        return function(*arguments, **options)
+    except AttributeError:
+        # Tested only now, because another thread may disconnect at any moment.
+        if internal_kv._internal_kv_initialized():
+            raise
+        raise _NotConnected from None
+
+
 def call_kv_store(operation: str, *arguments: bytes | str, namespace: str | None = None) -> Any:
-    """Call get, put, exists, list or del on the head's key-value store. Raises if the head is unreachable."""
-    from ray.experimental import internal_kv
+    """Call get, put, exists, list or del on the head's key-value store.
 
-    return getattr(internal_kv, f"_internal_kv_{operation}")(*arguments, namespace=namespace)
+    Return None without a connection to Ray. Raises if the head is unreachable.
+    """
+    try:
+        return _call_internal_kv(f"_internal_kv_{operation}", *arguments, namespace=namespace)
+    except _NotConnected:
+        return None
 
 
-try_kv_store = _fallback(None, (Exception,))(call_kv_store)  # also returns None if the head is unreachable
+@_if_head_fails(None)
+def try_kv_store(operation: str, *arguments: bytes | str, namespace: str | None = None) -> Any:
+    """Like `call_kv_store`, but also return None if the head is unreachable."""
+    return call_kv_store(operation, *arguments, namespace=namespace)
 
 
-@_fallback(False, (Exception,))
+@_if_head_fails(False)
 def pin_package(uri: str, seconds: int) -> bool:
-    """Keep a runtime environment's package on the head, even if no job or actor refers to it."""
-    from ray.experimental import internal_kv
-
-    internal_kv._pin_runtime_env_uri(uri, expiration_s=seconds)
+    """Keep a runtime environment's package on the head, even if nothing refers to it. Return whether that worked."""
+    _call_internal_kv("_pin_runtime_env_uri", uri, expiration_s=seconds)
     return True
 
 
-@_fallback({})
+@_private_api
 def drain_deadlines_ms(timeout_s: float) -> Mapping[Any, int]:
     """Return each draining Ray node's deadline, or 0 if it has none."""
-    head = ray._private.worker.global_worker.gcs_client
-    if hasattr(head, "get_draining_nodes"):
-        return dict(head.get_draining_nodes(timeout=timeout_s))
+    if (worker := _connected_worker()) is None:
+        return {}
+    if hasattr(worker.gcs_client, "get_draining_nodes"):
+        return dict(worker.gcs_client.get_draining_nodes(timeout=timeout_s))
     return dict(ray._private.state.state.get_draining_nodes())  # before Ray 2.60; has no timeout
 
 
-@_fallback(None)
+@_private_api
 def read_autoscaler(timeout_s: float) -> tuple[int, dict[str, int]] | None:
     """Return the fields of an `AutoscalerStatus`, or None if the autoscaler has not reported yet."""
     from ray.autoscaler.v2.utils import is_autoscaler_v2
     from ray.core.generated.autoscaler_pb2 import GetClusterStatusReply
 
-    gcs = ray._private.worker.global_worker.gcs_client
+    if (worker := _connected_worker()) is None:
+        return None
+    gcs = worker.gcs_client
     reply = GetClusterStatusReply.FromString(gcs.get_cluster_status(timeout_s=timeout_s))
     is_launched = any(node.instance_id for node in reply.cluster_resource_state.node_states)
     if is_autoscaler_v2(fetch_from_server=True):
@@ -126,80 +190,81 @@ def read_autoscaler(timeout_s: float) -> tuple[int, dict[str, int]] | None:
     return 1, {name: count - active for bundle, count in demand for name in bundle if count > active}
 
 
-@_fallback(False, (Exception,))
+@_if_head_fails(False)
+@_private_api
 def was_killed_by_memory_monitor(worker: str) -> bool:
     """Return whether the head lists the worker as killed by the memory monitor. The public API needs the dashboard."""
     from ray._private.state import state
     from ray.core.generated import common_pb2, gcs_pb2
 
-    if hasattr(state, "_connect_and_get_accessor"):
-        accessor = state._connect_and_get_accessor()
-    else:
-        state._check_connected()
-        accessor = state.global_state_accessor
-    info = gcs_pb2.WorkerTableData.FromString(accessor.get_worker_info(ray.WorkerID.from_hex(worker)))
+    record = state._connect_and_get_accessor().get_worker_info(ray.WorkerID.from_hex(worker))
+    if record is None:  # a worker of another Ray cluster, or one that the head has forgotten
+        return False
+    info = gcs_pb2.WorkerTableData.FromString(record)
     return bool(info.exit_type == common_pb2.NODE_OUT_OF_MEMORY)
 
 
 # --- this process -----------------------------------------------------------------------------------------------------
 
 
-@_fallback(False)
+@_private_api
 def is_ray_worker() -> bool:
     """Return whether this process runs tasks or an actor, as opposed to being a driver."""
     return bool(ray._private.worker.global_worker.mode == ray.WORKER_MODE)
 
 
-@_fallback(None)
-def actor_exit_error() -> SystemExit | None:
+@_private_api
+def actor_exit_error() -> SystemExit:
     """Return the exception that `ray.actor.exit_actor` raises, without scheduling the exit."""
     try:
         ray._raylet.raise_sys_exit_with_custom_error_message("exit_actor() is called.")
     except SystemExit as error:
         return error
-    return None
+    raise TypeError("no SystemExit was raised")
 
 
+@_private_api
 def is_actor_exit(error: SystemExit) -> bool:
     """Return whether `ray.actor.exit_actor` has raised this. Ray's handler for SIGTERM sets another message."""
+    _require(actor_exit_error(), "ray_terminate_msg")  # `sys.exit` sets none
     return "exit_actor" in str(getattr(error, "ray_terminate_msg", ""))
 
 
-@_fallback(b"")
 def pickle_reference(reference: Any) -> bytes:
     """Pickle an ObjectRef. Ray then keeps its object for as long as this process lives, unless that is undone."""
-    pickled: bytes = ray.cloudpickle.dumps(reference)
+    pickled: bytes = _ray_pickle().dumps(reference)
     _unpin(reference)
     return pickled
 
 
-@_fallback(None)
+@_private_api
 def _unpin(reference: Any) -> None:
-    ray._private.worker.global_worker.core_worker.remove_object_ref_reference(reference)
+    if (worker := _connected_worker()) is not None:
+        worker.core_worker.remove_object_ref_reference(reference)
 
 
-@_fallback(False)
-def dump_class(cls: type, stream: BinaryIO) -> bool:
-    """Pickle a class as Ray does, so that a worker unifies it with the copies in calls. Return whether that worked."""
-    ray.cloudpickle.dump(cls, stream)
-    return True
+@_private_api
+def _ray_pickle() -> Any:
+    """Return Ray's copy of cloudpickle. Call it outside `_private_api`: a value can cause the same errors."""
+    _require(ray.cloudpickle, "dump")
+    _require(ray.cloudpickle, "dumps")
+    return ray.cloudpickle
 
 
-@_fallback([])
+def class_dumper() -> Callable[[type, BinaryIO], None]:
+    """Return a function that pickles a class as Ray does, so that a worker unifies it with the copies in calls."""
+    return _ray_pickle().dump  # type: ignore[no-any-return]
+
+
+@_private_api
 def classes_pickled_by_value() -> list[type]:
     """Return the classes of scripts that Ray has sent from this process or to it."""
     with ray.cloudpickle.cloudpickle._DYNAMIC_CLASS_TRACKER_LOCK:
         return list(ray.cloudpickle.cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS)
 
 
-@_fallback("")
-def session_name() -> str:
-    """Return the unique name of the cluster, for versions of Ray that lack ``RuntimeContext.get_session_name``."""
-    return str(ray._private.worker.global_worker.node.session_name)
-
-
-@_fallback(False)
-def call_after_tasks(hook: Callable[[], None]) -> bool:
+@_private_api
+def call_after_tasks(hook: Callable[[], None]) -> None:
     """Call ``hook`` at the end of each task in this worker. Ray logs that end before the caller gets the result."""
     worker = ray._private.worker.global_worker
     record_end = worker.record_task_log_end
@@ -211,17 +276,18 @@ def call_after_tasks(hook: Callable[[], None]) -> bool:
 
     if getattr(record_end, "hook", None) is not hook:
         end_task.hook, worker.record_task_log_end = hook, end_task  # type: ignore[attr-defined]
-    return True
 
 
-@_fallback(False)
+@_private_api
 def _has_concurrent_tasks() -> bool:
     """An asyncio actor runs other methods concurrently, so a hook may block it only when it exits."""
-    core = ray._private.worker.global_worker.core_worker
+    if (worker := _connected_worker()) is None:  # the task has called `ray.shutdown`
+        return False
+    core = worker.core_worker
     return bool(core.current_actor_is_asyncio() and not core.get_current_actor_should_exit())
 
 
-@_fallback(None)
+@_private_api
 def call_before_submissions(hook: Callable[[], None]) -> None:
     """Call ``hook`` on the submitting thread whenever this process submits a task, or creates or calls an actor."""
 
@@ -240,31 +306,39 @@ def call_before_submissions(hook: Callable[[], None]) -> None:
             owner._remote = wrap(owner._remote)
 
 
-@_fallback("", (*API_ERRORS, OSError))
+@_private_api
 def started_cluster_address() -> str:
     """Return the address that the last `ray start` on this machine recorded, or "" if there is none."""
-    return ray._private.utils.read_ray_address() or ""
+    try:
+        return ray._private.utils.read_ray_address() or ""
+    except OSError:  # another user's record
+        return ""
 
 
-@_fallback([])
+@_private_api
 def own_ray_processes() -> list[Any]:
     """Return the running processes of the Ray cluster that this process started, if any."""
-    started = ray._private.worker._global_node.all_processes
+    if (node := ray._private.worker._global_node) is None:
+        return []
+    started = node.all_processes
     return [each.process for kind in started.values() for each in kind if each.process.poll() is None]
 
 
-@_fallback([], (Exception,))
+@_private_api
 def driver_import_path() -> list[str]:
     """Return the directories of the job's driver. Ray Client has none."""
-    return list(ray._private.worker.global_worker.core_worker.get_job_config().py_driver_sys_path)
+    if (worker := _connected_worker()) is None:
+        return []
+    return list(worker.core_worker.get_job_config().py_driver_sys_path)
 
 
-@_fallback(None)
+@_private_api
 def set_driver_import_path(job_config: Any, directories: list[str]) -> None:
+    _require(job_config, "_py_driver_sys_path")
     job_config._py_driver_sys_path = directories
 
 
-@_fallback(None)
+@_private_api
 def wrap_auto_init_flag(wrap: Callable[[Any], Any]) -> None:
     """Replace the flag that Ray tests before it connects by itself with ``wrap(flag)``."""
     from ray._private import auto_init_hook
@@ -272,19 +346,19 @@ def wrap_auto_init_flag(wrap: Callable[[Any], Any]) -> None:
     auto_init_hook.enable_auto_connect = wrap(auto_init_hook.enable_auto_connect)
 
 
-@_fallback(None)
+@_private_api
 def register_reducers(reducers: Mapping[Any, Any]) -> None:
     """Make Ray's own copy of cloudpickle use these reducers."""
     ray.cloudpickle.CloudPickler.dispatch_table.update(reducers)
 
 
-@_fallback(False)
+@_private_api
 def has_custom_serializer(cls: type) -> bool:
     """Return whether Ray has a reducer for ``cls``, such as one from `ray.util.register_serializer`."""
     return cls in ray.cloudpickle.CloudPickler.dispatch
 
 
-@_fallback(())
+@_private_api
 def compiled_graph_types() -> tuple[type, ...]:
     """Return the references of compiled graphs, which ``ray.get`` accepts."""
     from ray.experimental.compiled_dag_ref import CompiledDAGRef
@@ -292,9 +366,11 @@ def compiled_graph_types() -> tuple[type, ...]:
     return (CompiledDAGRef,)
 
 
-@_fallback(None)
+@_private_api
 def refuse_call_option(method: Any, option: str, error: Exception) -> None:
     """Make ``actor.method.options(option=...).remote()`` raise ``error`` in the caller, whichever process that is."""
+    if option not in inspect.unwrap(ray.actor.ActorMethod._remote).__code__.co_cellvars:
+        raise KeyError(option)  # `check` would never find it
 
     def check(invocation: Any) -> Any:  # pickled with the actor's class, so it must use no global name
         variables = getattr(getattr(invocation, "__code__", None), "co_freevars", ())
@@ -305,19 +381,21 @@ def refuse_call_option(method: Any, option: str, error: Exception) -> None:
     method.__ray_invocation_decorator__ = check
 
 
-@_fallback(None)
+@_private_api
 def actor_id(handle: Any) -> Any:
+    """Return the ID in an actor handle of Ray or of Ray Client."""
     return handle._actor_id
 
 
-@_fallback(None)
+@_private_api
 def make_killable(stand_in: Any, actor: Any) -> None:
-    """Make ``ray.kill(stand_in)`` kill ``actor``. Without this API, only that call fails."""
+    """Make ``ray.kill(stand_in)`` kill ``actor``."""
     stand_in._ray_weak_ref = True
-    stand_in._ray_actor_id = actor._ray_actor_id
+    stand_in._ray_actor_id = actor._actor_id
+    _require(stand_in, "_actor_id")  # Ray's property, which reads the attribute above
 
 
-@_fallback(["ray"])
+@_private_api
 def ray_command() -> list[str]:
     """Return the `ray` command of this interpreter, which may not be the one on the PATH."""
     return [sys.executable, "-m", find_spec("ray.scripts.scripts").name]  # type: ignore[union-attr]
@@ -326,19 +404,19 @@ def ray_command() -> list[str]:
 # --- Ray Client -------------------------------------------------------------------------------------------------------
 
 
-@_fallback(False)
+@_private_api
 def is_ray_client() -> bool:
     """Return whether this process uses Ray Client (``ray://``), and so has no raylet or Ray shared memory."""
     return bool(ray.util.client.ray.is_connected())
 
 
-@_fallback(True)
+@_private_api
 def uses_default_connection() -> bool:
     """Return False if this thread has selected a connection that was opened with ``allow_multiple=True``."""
     return bool(ray.util.client.ray.is_default())
 
 
-@_fallback(False)
+@_private_api
 def has_other_connections() -> bool:
     """Return whether a connection with ``allow_multiple=True`` is open."""
     # `num_connected_contexts` would wait for a lock that Ray holds while it disconnects.
@@ -346,14 +424,15 @@ def has_other_connections() -> bool:
     return any(each.is_connected() and each is not ray.util.client._default_context for each in contexts)
 
 
-@_fallback(None)
+@_private_api
 def client_disconnect_module() -> Any:
     """Return the module whose ``disconnect`` Ray calls to close a connection."""
+    _require(ray.util.client_connect, "disconnect")
     return ray.util.client_connect
 
 
-@_fallback(None)
-def client_types() -> tuple[type, type] | None:
+@_private_api
+def client_types() -> tuple[type, type]:
     """Return Ray Client's classes for object references and for actor handles."""
     from ray.util.client.common import ClientActorHandle, ClientObjectRef  # requires grpc, like Ray Client
 
@@ -363,8 +442,12 @@ def client_types() -> tuple[type, type] | None:
 class ClientWorker:
     """Ray's side of one connection. The constructor looks up everything, so that a missing API is noticed there."""
 
-    def __init__(self, context: Any) -> None:
-        self._worker, self._data_client = context.client_worker, context.client_worker.data_client
+    def __init__(self, context: Any, worker: Any) -> None:
+        self._worker = worker
+        self._data_client = worker.data_client
+        _require(self._data_client, "_in_shutdown")
+        _require(worker, "channel")
+        inspect.signature(worker.ping_server).bind(timeout=0.0)
         self.context = type(context)()  # a copy, because Ray reuses the original for the next `ray.init`
         vars(self.context).update(vars(context))
         self.select_context = ray.util.client.ray.set_context  # for the calling thread; returns the previous one
@@ -375,19 +458,21 @@ class ClientWorker:
         self._worker.close = close
 
     def is_connected(self) -> bool:
-        has_failed = getattr(self._data_client, "_in_shutdown", False)  # the worker notices only at the next call
+        has_failed = self._data_client._in_shutdown  # the worker notices only at the next call
         return not has_failed and bool(self._is_connected())
 
-    @_fallback(False, (Exception,))
     def ping(self, timeout_s: float) -> bool:
-        return bool(self._worker.ping_server(timeout=timeout_s))
+        try:
+            return bool(self._worker.ping_server(timeout=timeout_s))
+        except Exception:  # Ray reports a lost connection with many different errors
+            return False
 
-    @_fallback(None, (Exception,))  # Ray may have just closed the channel
     def cancel_streams(self) -> None:
-        self._worker.channel.close()
+        with contextlib.suppress(Exception):  # Ray may have just closed the channel
+            self._worker.channel.close()
 
 
-@_fallback(None)
+@_private_api
 def attach_to_client_worker(create: Callable[[ClientWorker], T]) -> T | None:
     """Return the object that belongs to this thread's connection, if there is one. The first call creates it."""
     context = ray.util.client.ray.get_context()
@@ -395,5 +480,5 @@ def attach_to_client_worker(create: Callable[[ClientWorker], T]) -> T | None:
         return None
     with _attach_lock:
         if not hasattr(worker, "rayraft_connection"):
-            worker.rayraft_connection = create(ClientWorker(context))
+            worker.rayraft_connection = create(ClientWorker(context, worker))
     return worker.rayraft_connection  # type: ignore[no-any-return]

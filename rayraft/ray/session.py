@@ -86,9 +86,9 @@ def _begin_session(address: str, local: bool, runtime_env: dict[str, Any] | None
             raise ConnectionError(str(error)) from error
         # Suppress Ray's messages about dead workers, which are killed on purpose.
         init_ray(address=address, log_to_driver=False, **options)
+    except ray.exceptions.AuthenticationError as error:
+        raise NoRayCluster(f"the Ray cluster rejected this client: {error}") from error
     except (OSError, ValueError, RuntimeError) as error:  # OSError covers ConnectionError
-        if type(error).__name__ == "AuthenticationError":  # in newer versions of Ray
-            raise NoRayCluster(f"the Ray cluster rejected this client: {error}") from error
         if isinstance(error, UnicodeEncodeError):  # Ray sends the command line to its head
             raise BadCall(f"an argument is not UTF-8: {error.object[-100:]!r}. Pass binary values on stdin") from error
         if not isinstance(error, ConnectionError):

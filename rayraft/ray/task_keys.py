@@ -38,8 +38,7 @@ def ray_session_name() -> str:
     """Return the unique name of this process's Ray cluster, or "" without a direct connection to one."""
     if private.is_ray_client() or not ray.is_initialized():
         return ""
-    context = ray.get_runtime_context()
-    return str(context.get_session_name()) if hasattr(context, "get_session_name") else private.session_name()
+    return str(ray.get_runtime_context().get_session_name())
 
 
 idempotency.ray_session_name = ray_session_name

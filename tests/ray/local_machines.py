@@ -97,7 +97,7 @@ def machines(count: int) -> Iterator[Machines]:
 
     found = Machines()
     try:
-        # While there is only m0, to which this process belongs then. Ray 2.49 takes any machine of this address.
+        # Connect while there is only m0, so that this process belongs to it.
         ray.init(address=found.address, log_to_driver=False, logging_level=logging.CRITICAL)
         for number in range(1, count):
             found.add(f"m{number}")

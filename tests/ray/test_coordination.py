@@ -124,10 +124,7 @@ class AsyncGetter:
 def test_cancelled_ray_task_does_not_consume_a_queued_job(coord: rayraft.Handle) -> None:
     jobs = rayraft.Queue(coord, "jobs")
     getter, async_getter = Getter.remote(), AsyncGetter.remote()
-    calls = [get_one.remote, async_getter.get_one.remote]
-    if hasattr(ray.get_runtime_context(), "is_canceled"):  # older versions do not tell a method of a plain actor
-        calls.append(getter.get_one.remote)
-    for call in calls:
+    for call in (get_one.remote, async_getter.get_one.remote, getter.get_one.remote):
         waits = call(jobs)
         until(lambda: (coord.look("queue/jobs") or {}).get("waiting"), what="a worker that waits")
         ray.cancel(waits)

@@ -1,8 +1,9 @@
-"""The installed Ray has the private API, so that no fallback hides a change."""
+"""The installed Ray has the private API that rayraft uses."""
 
 from __future__ import annotations
 
 import logging
+import os
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,7 @@ from rayraft.ray import private
 pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("ray_cluster")]
 
 
-def test_driver_uses_the_private_ray_api_without_fallbacks(caplog: pytest.LogCaptureFixture) -> None:
+def test_driver_gets_an_answer_from_each_private_api(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.DEBUG, "rayraft"):
         assert private.call_kv_store("put", b"key", b"value", namespace="test") is False  # it did not exist
         assert private.call_kv_store("get", b"key", namespace="test") == b"value"
@@ -27,13 +28,16 @@ def test_driver_uses_the_private_ray_api_without_fallbacks(caplog: pytest.LogCap
         assert private.client_disconnect_module().disconnect
         assert not any((private.is_ray_worker(), private.is_ray_client(), private.has_other_connections()))
         assert not private.has_custom_serializer(Path)
-        private.driver_import_path()
+        assert isinstance(private.driver_import_path(), list)
+        assert not private.was_killed_by_memory_monitor(ray.WorkerID.from_random().hex())
+        assert private.driver_pid() == os.getpid()
     assert not [record.getMessage() for record in caplog.records if record.module == "private"]
 
 
 def test_worker_runs_the_after_task_hook_before_returning_the_result(tmp_path: Path) -> None:
     def task() -> bool:
-        return private.is_ray_worker() and private.call_after_tasks((tmp_path / "called").touch)
+        private.call_after_tasks((tmp_path / "called").touch)
+        return private.is_ray_worker()
 
     assert ray.get(ray.remote(max_calls=1)(task).remote())
     assert (tmp_path / "called").exists()

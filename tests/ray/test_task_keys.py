@@ -10,7 +10,7 @@ import ray
 
 import rayraft
 from rayraft.client.idempotency import IdempotencyKey
-from rayraft.ray import private, task_keys
+from rayraft.ray import task_keys
 
 
 def test_task_key_identifies_one_task_in_one_cluster(start_shared):
@@ -33,7 +33,7 @@ def test_task_key_identifies_one_task_in_one_cluster(start_shared):
         return key_with_id
 
     for key in ray.get([count.remote("first"), count.remote("second")]):
-        assert key.text.endswith(f" in {private.session_name()}")
+        assert key.text.endswith(f" in {ray.get_runtime_context().get_session_name()}")
     assert [counts.get(name) for name in ("first", "second", "by key", "by ID")] == [2, 2, 2, 2]
 
     @ray.remote(num_cpus=0)

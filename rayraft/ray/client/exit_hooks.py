@@ -97,16 +97,15 @@ def install_drain_hooks() -> None:
     """
     current_process().uses_ray = True
     if private.is_ray_worker():  # a worker is killed before `atexit` handlers run
-        if not private.call_after_tasks(_at_task_end):
-            _warn_no_task_hook()
+        private.call_after_tasks(_at_task_end)
         install_cancellation_check()
         return
     if private.is_ray_client():
         release_holdings_at_exit()
     call_at_exit(ExitStage.LEAVE_RAY, _leave_ray)
     for module, name in ((ray, "shutdown"), (private.client_disconnect_module(), "disconnect")):
-        shutdown = getattr(module, name, None)
-        if shutdown is not None and not hasattr(shutdown, "waits"):
+        shutdown = getattr(module, name)
+        if not hasattr(shutdown, "waits"):
             setattr(module, name, _wrap_to_drain_commands(shutdown))
 
 
@@ -151,15 +150,6 @@ def _at_task_end() -> None:
         wait_for_pending_commands("the end of this task")
 
 
-@functools.cache
-def _warn_no_task_hook() -> None:
-    log.warning(
-        "with Ray %s, a task may finish before the commands it sent with .remote() are applied. Wait for their "
-        "results inside the task",
-        ray.__version__,
-    )
-
-
 def raise_if_cancelled() -> bool:
     """Raise TaskCancelledError, once, if the method running on this thread was canceled.
 
@@ -181,10 +171,9 @@ def raise_if_cancelled() -> bool:
 
 
 def install_cancellation_check() -> None:
-    """Make blocked threads check for cancellation, if this worker runs an actor and Ray supports the check.
+    """Make blocked threads check for cancellation, if this worker runs an actor.
 
     This interrupts a blocked actor method after `ray.cancel`. Ray itself only sets a flag.
     """
-    context = ray.get_runtime_context()
-    if hasattr(context, "is_canceled") and context.get_actor_id() is not None:
+    if ray.get_runtime_context().get_actor_id() is not None:
         interrupts.check_cancelled = raise_if_cancelled

@@ -57,7 +57,7 @@ def _get(references: Any, timeout_s: float | None) -> Any:
 
 def _actor_key(handle: ActorHandle) -> bytes:
     """Return the actor's ID, which also appears in the string form of its handle."""
-    return str(private.actor_id(handle) or handle).encode()
+    return str(private.actor_id(handle)).encode()
 
 
 _ACTOR_HANDLE = ForeignClass("an actor handle", "the actor's name, and look it up with ray.get_actor(name)", _actor_key)
@@ -87,9 +87,9 @@ def register_ray_types() -> None:
 
 def register_ray_client_types() -> None:
     """Register the equivalent Ray Client types with the call encoder."""
-    if (types := private.client_types()) is not None:
-        reject_argument_type(types[0], _OBJECT_REF_ERROR)
-        register_foreign_type(types[1], _ACTOR_HANDLE)
+    reference_type, handle_type = private.client_types()
+    reject_argument_type(reference_type, _OBJECT_REF_ERROR)
+    register_foreign_type(handle_type, _ACTOR_HANDLE)
 
 
 register_ray_types()

@@ -52,6 +52,7 @@ def _pickle_script_classes() -> dict[str, bytes]:
     """Pickle each class on its own, so that a worker loads only those that it needs."""
     if _is_collecting.get():  # a class refers to the actor's class
         return {}
+    dump_class = private.class_dumper()
     token = _is_collecting.set(True)
     try:
         pickles = {}
@@ -59,8 +60,8 @@ def _pickle_script_classes() -> dict[str, bytes]:
             if isinstance(cls, type) and cls.__module__ == MAIN_MODULE and not hasattr(cls, DECLARATION_ATTRIBUTE):
                 with suppress(Exception):  # Ray could not send its instances either, or it is too large
                     buffer = _LimitedBuffer()
-                    if private.dump_class(cls, buffer):
-                        pickles[cls.__name__] = buffer.getvalue()
+                    dump_class(cls, buffer)
+                    pickles[cls.__name__] = buffer.getvalue()
         return pickles
     finally:
         _is_collecting.reset(token)

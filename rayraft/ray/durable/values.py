@@ -128,7 +128,4 @@ def load_reference(session: str, pickled: bytes) -> Any:
 def _reduce_reference(reference: Any) -> tuple[Any, ...]:
     if reference.binary() in _lost_references:
         return load_reference, _lost_references[reference.binary()]
-    pickled = private.pickle_reference(reference)
-    if not pickled:
-        raise pickle.PicklingError(f"rayraft cannot save an ObjectRef with Ray {ray.__version__}. Save its value")
-    return load_reference, (ray_session_name(), pickled)
+    return load_reference, (ray_session_name(), private.pickle_reference(reference))

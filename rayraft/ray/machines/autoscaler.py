@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import ray
 
 from rayraft.ray.machines.placement import HEAD_RESOURCE, NODE_GROUP_LABEL, NODE_ID_LABEL
-from rayraft.ray.private import is_ray_client, read_autoscaler
+from rayraft.ray.private import UnsupportedRay, is_ray_client, read_autoscaler
 
 log = logging.getLogger("rayraft")
 AUTOSCALER_STATUS_TIMEOUT_SECONDS = 5.0
@@ -33,7 +33,7 @@ class AutoscalerStatus(NamedTuple):
 
 
 def autoscaler_status() -> AutoscalerStatus:
-    """Return the autoscaler's status. If Ray's private API is unavailable, infer it from the node labels."""
+    """Return the autoscaler's status. If the Ray head reports none, infer it from the node labels."""
     try:
         if is_ray_client():
             task = ray.remote(num_cpus=0, resources={HEAD_RESOURCE: 0.001}, scheduling_strategy="DEFAULT")(_read_status)
@@ -42,6 +42,8 @@ def autoscaler_status() -> AutoscalerStatus:
             status = _read_status()
         if status is not None:
             return status
+    except UnsupportedRay:
+        raise
     except Exception as error:
         log.debug("cannot read the status of Ray's autoscaler: %s", error)
     return AutoscalerStatus(int(any(NODE_GROUP_LABEL in (node.get("Labels") or {}) for node in ray.nodes())))

@@ -7,7 +7,7 @@ import math
 
 import ray
 
-from rayraft.ray.private import drain_deadlines_ms, is_ray_client
+from rayraft.ray.private import UnsupportedRay, drain_deadlines_ms, is_ray_client
 
 log = logging.getLogger("rayraft")
 REPLY_TIMEOUT_SECONDS = 5.0
@@ -17,7 +17,7 @@ def draining_ray_nodes() -> dict[str, float]:
     """Return the IDs of the draining Ray nodes, each with its wall-clock deadline (inf if unknown).
 
     A draining Ray node keeps running its work but gets no new tasks or actors, and `ray.nodes()` does not distinguish
-    it. The result is empty if this version of Ray does not report draining.
+    it. The result is empty if the Ray head does not answer.
     """
     try:
         if is_ray_client():
@@ -26,6 +26,8 @@ def draining_ray_nodes() -> dict[str, float]:
             return deadlines
         drained = drain_deadlines_ms(REPLY_TIMEOUT_SECONDS)
         return {str(node): deadline / 1000 if deadline else math.inf for node, deadline in drained.items()}
+    except UnsupportedRay:
+        raise
     except Exception as error:
         log.debug("cannot list the draining Ray nodes: %s", error)
         return {}

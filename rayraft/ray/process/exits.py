@@ -46,12 +46,12 @@ def refusing_functions(own_actor: str | None) -> dict[Function, Function]:
             raise _refusal("ray.actor.exit_actor()")
         if own_actor is None:
             ray_exit_actor()  # raises TypeError outside an actor
-        raise actor_exit_error() or SystemExit(0)
+        raise actor_exit_error()
 
     @functools.wraps(ray_kill)
     def kill(actor: Any, **options: Any) -> None:
-        target = actor_id(actor)
-        if target is None or target.hex() != own_actor:
+        is_own_actor = isinstance(actor, ray.actor.ActorHandle) and actor_id(actor).hex() == own_actor
+        if not is_own_actor:
             ray_kill(actor, **options)
         elif not _is_in_older_command():
             raise _refusal("ray.kill() of the current actor")

@@ -74,7 +74,7 @@ def test_stopping_a_node_past_the_deadline_does_not_kill_the_actor_hosting_other
     killed: list[Any] = []
     ray = SimpleNamespace(wait=answer_after_a_second, get=lambda _: 2, kill=lambda actor, **_: killed.append(actor))
     monkeypatch.setattr(actors, "ray", ray)
-    host = SimpleNamespace(end=SimpleNamespace(remote=lambda group, node: "the call"))
+    host = SimpleNamespace(_actor_id=b"host", end=SimpleNamespace(remote=lambda group, node: "the call"))
     with deadline(0.0):
         actors.terminate_actor(HostedNode(host, "kv#0", 1))
     assert killed == []

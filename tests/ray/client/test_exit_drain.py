@@ -103,7 +103,7 @@ def test_ray_task_waits_for_its_pending_commands_before_ray_marks_it_finished(
     """The methods of an asyncio actor run at the same time, so none of them may stop the others."""
     core = SimpleNamespace(current_actor_is_asyncio=lambda: asyncio, get_current_actor_should_exit=lambda: exits)
     worker = SimpleNamespace(
-        mode=ray.WORKER_MODE, core_worker=core, record_task_log_end=lambda *_: events.append("noted")
+        mode=ray.WORKER_MODE, connected=True, core_worker=core, record_task_log_end=lambda *_: events.append("noted")
     )
     monkeypatch.setattr(ray._private.worker, "global_worker", worker)
     monkeypatch.setattr(exit_hooks, "install_cancellation_check", lambda: None)

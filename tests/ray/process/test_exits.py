@@ -6,8 +6,9 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable
-from types import ModuleType, SimpleNamespace
+from types import ModuleType
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import ray
@@ -23,7 +24,7 @@ OWN_ACTOR = b"own"
 ON_NODE = refusing_functions(OWN_ACTOR.hex())
 EXITS: dict[str, Callable[[], None]] = {
     "exit_actor": ON_NODE[ray.actor.exit_actor],
-    "kill": lambda: ON_NODE[ray.kill](SimpleNamespace(_actor_id=OWN_ACTOR), no_restart=True),
+    "kill": lambda: ON_NODE[ray.kill](Mock(ray.actor.ActorHandle, _actor_id=OWN_ACTOR), no_restart=True),
     "shutdown": ON_NODE[ray.shutdown],
 }
 
@@ -69,7 +70,7 @@ def test_commands_in_an_older_log_keep_their_outcomes(monkeypatch: pytest.Monkey
 def test_other_actors_can_still_be_killed(monkeypatch: pytest.MonkeyPatch) -> None:
     killed: list[Any] = []
     monkeypatch.setattr(ray, "kill", lambda actor, **options: killed.append((actor, options)))
-    other = SimpleNamespace(_actor_id=b"other")
+    other = Mock(ray.actor.ActorHandle, _actor_id=b"other")
     refusing_functions(OWN_ACTOR.hex())[ray.kill](other, no_restart=False)
     assert killed == [(other, {"no_restart": False})]
 

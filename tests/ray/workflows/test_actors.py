@@ -172,8 +172,8 @@ def test_runtime_env_key_does_not_depend_on_the_ray_session() -> None:
     assert key("session_1", "live") == key("session_2", "live") != key("session_1", "test")
 
 
-def test_runtime_env_is_not_saved_if_ray_lacks_the_internal_kv_store(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("ray.experimental.internal_kv", object)
+def test_runtime_env_is_not_saved_without_a_connection_to_ray(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("ray.experimental.internal_kv.global_gcs_client", None)
     assert not preserve_environment("coord", "a", Environment({}, [], None))
     assert environment.find_environment("coord", "a") is None
     assert not pools_with_saved_environment("coord")

@@ -14,8 +14,7 @@ KV_NAMESPACE = "rayraft-departures"  # one key per node, so that concurrent depa
 
 
 def record_departure(host: Any, group: str, node: NodeId) -> None:
-    if prefix := _key_prefix(host):
-        try_kv_store("put", prefix + f"{group}:{node}".encode(), b"", namespace=KV_NAMESPACE)
+    try_kv_store("put", _key_prefix(host) + f"{group}:{node}".encode(), b"", namespace=KV_NAMESPACE)
 
 
 def departed_nodes(host: Any) -> set[tuple[str, NodeId]]:
@@ -28,10 +27,8 @@ def forget_departures(host: Any) -> None:
 
 
 def _keys(host: Any) -> list[bytes]:
-    prefix = _key_prefix(host)
-    return (try_kv_store("list", prefix, namespace=KV_NAMESPACE) or []) if prefix else []
+    return try_kv_store("list", _key_prefix(host), namespace=KV_NAMESPACE) or []
 
 
-def _key_prefix(host: Any) -> bytes | None:
-    host_id = actor_id(host)
-    return None if host_id is None else f"{host_id.hex()}:".encode()
+def _key_prefix(host: Any) -> bytes:
+    return f"{actor_id(host).hex()}:".encode()
