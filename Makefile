@@ -124,7 +124,7 @@ docs: $(STAMP)-docs
 spec: $(STAMP)
 	$(BIN)/python -m tests.spec.tlc
 
-bench: $(STAMP)-plot,peers,archive
+bench: $(STAMP)-plot,peers,archive,tls
 	$(BIN)/rayraft bench --only all --repeats 3 --html bench-out
 
 bench-quick: $(STAMP)-peers

@@ -29,6 +29,7 @@ from rayraft.ray.admin.cluster import forget as forget_object
 from rayraft.ray.admin.environments import checked_runtime_env
 from rayraft.ray.session import ray_session
 from rayraft.ray.sharding.object_cluster import find_groups, find_object, shut_down_object
+from rayraft.util.text import decode_text
 
 
 @command(HELP_PANEL_OPERATIONS)
@@ -73,7 +74,7 @@ def restart(
 
 def _read_runtime_env(path: Path) -> dict[str, Any]:
     try:
-        content = yaml.safe_load(path.read_bytes())
+        content = yaml.safe_load(decode_text(path.read_bytes(), "it"))
         environment = checked_runtime_env(content or {})
     except (yaml.YAMLError, BadConfiguration) as error:
         raise typer.BadParameter(f"{path} is not a valid runtime environment: {error}") from None

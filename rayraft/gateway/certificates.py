@@ -6,20 +6,31 @@ import contextlib
 import hashlib
 import os
 import ssl
-import subprocess
 import tempfile
+import time
 from collections.abc import Callable
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Final, cast
 
 from rayraft.errors import BadConfiguration
-from rayraft.links.certificates import CertificateLoader, load_authorities, load_identity
-from rayraft.links.validity import read_chain
+from rayraft.links.certificates import DAY_SECONDS, CertificateLoader, load_authorities, load_identity
+from rayraft.links.validity import Validity
 
-_OPENSSL_COMMAND: Final = (
-    "openssl req -x509 -nodes -days 3650 -subj /CN=rayraft-gateway -newkey ec "
-    "-pkeyopt ec_paramgen_curve:prime256v1 -pkeyopt ec_param_enc:named_curve"
-)
+SELF_SIGNED_DAYS: Final = 3650
+
+
+def missing_tls_extra() -> str | None:
+    """Return why this process cannot create certificates or serve as a gateway, or None if it can."""
+    if find_spec("cryptography") is not None:
+        return None
+    return "the cryptography package is not installed. In a clone of rayraft, run `pip install '.[tls]'`"
+
+
+def require_tls_extra() -> None:
+    """Raise BadConfiguration unless `rayraft.gateway.x509` can be imported. Clients and nodes never need it."""
+    if reason := missing_tls_extra():
+        raise BadConfiguration(f"a gateway needs the `tls` extra for its certificate, but {reason}")
 
 
 def fingerprint_of(certificate: bytes) -> str:
@@ -57,6 +68,7 @@ class ServerCertificate:
 
     def __init__(self, certificate: Path, key: Path | None = None) -> None:
         """``key`` may be omitted if ``certificate`` contains it. Raise BadConfiguration."""
+        require_tls_extra()
         self._paths = certificate, key or certificate
         self._loader = CertificateLoader(
             self._paths,
@@ -82,11 +94,14 @@ class ServerCertificate:
     def _current(self) -> tuple[ssl.SSLContext, str]:
         return cast("tuple[ssl.SSLContext, str]", self._loader.current())
 
-    def _build(self) -> tuple[ssl.SSLContext, str]:
+    def _build(self) -> tuple[tuple[ssl.SSLContext, str], tuple[Validity, ...]]:
+        from rayraft.gateway.x509 import read_chain
+
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         load_identity(context, *self._paths)
-        return context, fingerprint_of(read_chain(self._paths[0])[0])
+        chain = read_chain(self._paths[0])
+        return (context, fingerprint_of(chain.leaf)), chain.periods
 
     def _explain(self, error: OSError) -> str:
         certificate, key = self._paths
@@ -104,16 +119,12 @@ def self_signed_certificate(path: Path) -> ServerCertificate:
 
 
 def _generate() -> bytes:
-    with tempfile.TemporaryDirectory() as directory:
-        command = [*_OPENSSL_COMMAND.split(), "-keyout", "key.pem", "-out", "cert.pem"]
-        try:
-            subprocess.run(command, cwd=directory, check=True, capture_output=True)
-        except (OSError, subprocess.CalledProcessError) as error:
-            reason = getattr(error, "stderr", b"").decode(errors="replace").strip() or error
-            raise BadConfiguration(
-                f"cannot create a certificate with openssl ({reason}). Install openssl, or pass --cert and --key"
-            ) from None
-        return Path(directory, "cert.pem").read_bytes() + Path(directory, "key.pem").read_bytes()
+    require_tls_extra()
+    from rayraft.gateway.x509 import create_identity
+
+    now = time.time()
+    identity = create_identity("rayraft-gateway", Validity(now, now + SELF_SIGNED_DAYS * DAY_SECONDS))
+    return identity.certificate_pem + identity.key_pem
 
 
 def create_private_file(path: Path, content: Callable[[], bytes]) -> None:

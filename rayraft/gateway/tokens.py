@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import hashlib
-import json
 import logging
 import os
-import re
 import secrets
 from collections.abc import Collection
 from dataclasses import dataclass, field, replace
@@ -15,6 +13,7 @@ from typing import Final, cast
 
 from rayraft.errors import BadConfiguration
 from rayraft.gateway.url import GatewayAddress
+from rayraft.util.text import decode_text
 
 log = logging.getLogger("rayraft")
 TOKEN_VARIABLE: Final = "RAYRAFT_TOKEN"
@@ -22,9 +21,6 @@ CA_FILE_VARIABLE: Final = "RAYRAFT_CA_FILE"
 MAX_TOKEN_FILE_BYTES: Final = 1 << 20
 MIN_STRONG_TOKEN_LENGTH: Final = 16
 NEW_TOKEN_COMMAND: Final = "openssl rand -hex 32"
-# Windows PowerShell appends UTF-16 with >> and single bytes with Add-Content, whatever the file's encoding is.
-_APPENDED_UTF16: Final = re.compile(rb"([^\0]*\n)((?:\xff\xfe)?(?:[^\0]\0)+)")
-_APPENDED_ASCII: Final = re.compile(rb"(\xff\xfe.*\n\0)([ -~\t\r\n]*\r\n)", re.DOTALL)
 
 
 def new_token() -> str:
@@ -42,34 +38,28 @@ def parse_tokens(text: str) -> list[str]:
     return [line for line in lines if line and not line.startswith("#")]
 
 
-def _decode_tokens(data: bytes) -> list[str]:
-    """Return the tokens in UTF-8, UTF-16 or UTF-32 text. Comments may use a code page. Raise UnicodeError."""
-    mixed = (_APPENDED_ASCII if data.startswith((b"\xff\xfe", b"\xfe\xff")) else _APPENDED_UTF16).fullmatch(data)
-    parts = mixed.groups() if mixed else [data]
-    tokens = parse_tokens("".join(part.decode(json.detect_encoding(part), "replace") for part in parts))
-    if re.search("[\0\x1b\ufffd]", "".join(tokens)):  # a gateway must not accept debris as a token
-        raise UnicodeError
-    return tokens
-
-
 def read_tokens(path: str | os.PathLike[str]) -> list[str]:
     """Return the tokens in a file, of which there is at least one. Raise BadConfiguration."""
     name = repr(str(path))
     try:
         with Path(path).expanduser().open("rb") as file:
             data = file.read(MAX_TOKEN_FILE_BYTES + 1)
-        if len(data) > MAX_TOKEN_FILE_BYTES:
-            problem = f"{name} is larger than {MAX_TOKEN_FILE_BYTES >> 20} MiB"
-        elif tokens := _decode_tokens(data):
-            return tokens
-        else:
-            problem = f"{name} contains no token"
     except OSError as error:
         # A name that is not a file may be a token that was passed by mistake.
-        problem = f"{name if os.path.lexists(path) or os.sep in name else 'given'} cannot be read ({error.strerror})"
-    except UnicodeError:
-        problem = f"{name} is not text in UTF-8 or UTF-16"
-    raise BadConfiguration(
+        shown = name if os.path.lexists(path) or os.sep in name else "given"
+        raise _bad_token_file(f"{shown} cannot be read ({error.strerror})") from None
+    if len(data) > MAX_TOKEN_FILE_BYTES:
+        raise _bad_token_file(f"{name} is larger than {MAX_TOKEN_FILE_BYTES >> 20} MiB")
+    tokens = parse_tokens(decode_text(data, f"the token file {name}"))
+    if not tokens:
+        raise _bad_token_file(f"{name} contains no token")
+    if any("\x1b" in token for token in tokens):  # a colored comment would become a token that anyone can guess
+        raise _bad_token_file(f"{name} contains a terminal's escape sequences")
+    return tokens
+
+
+def _bad_token_file(problem: str) -> BadConfiguration:
+    return BadConfiguration(
         f"the token file {problem}. It must hold one token per line. Create one with `{NEW_TOKEN_COMMAND} > FILE`"
     )
 
@@ -94,7 +84,7 @@ class Credentials:
             # A pipe, as from the shell's <(...), can be read only once.
             return cls((), ca_path, path) if os.path.isfile(path) else cls(keys, ca_path)
         token = os.environ.get(TOKEN_VARIABLE, "") if token is None else token
-        token = token.decode(json.detect_encoding(token), "replace") if isinstance(token, bytes) else token
+        token = decode_text(token, "the token") if isinstance(token, bytes) else token
         if not isinstance(token, str):
             raise BadConfiguration(f"token must be a string, not {type(token).__name__}. Pass a path as token_file=...")
         if not (tokens := parse_tokens(token)):

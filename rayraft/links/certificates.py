@@ -12,7 +12,7 @@ from math import inf
 from pathlib import Path
 from typing import Final, Generic, NoReturn, TypeVar
 
-from rayraft.links.validity import Validity, format_time, read_chain, validity_of
+from rayraft.links.validity import Validity, format_time
 
 log = logging.getLogger("rayraft")
 T = TypeVar("T")
@@ -28,8 +28,16 @@ class CertificateLoader(Generic[T]):
     Unusable files never replace usable ones, and are retried until they work.
     """
 
-    def __init__(self, files: Sequence[str | Path], build: Callable[[], T], explain: Callable[[OSError], str]) -> None:
-        """The first file is the certificate chain. ``explain`` turns an error of ``build`` into a warning."""
+    def __init__(
+        self,
+        files: Sequence[str | Path],
+        build: Callable[[], tuple[T, tuple[Validity, ...]]],
+        explain: Callable[[OSError], str],
+    ) -> None:
+        """The first file is the certificate chain.
+
+        ``build`` returns the value and the chain's periods, leaf first. ``explain`` turns its errors into warnings.
+        """
         self._files, self._build, self._explain = files, build, explain
         self.value: T | None = None
         self._periods: tuple[Validity, ...] = (Validity(),)  # of the chain in use, leaf first
@@ -50,8 +58,9 @@ class CertificateLoader(Generic[T]):
 
     def load(self) -> None:
         """Load the files now. Raise OSError."""
-        versions, value = self._versions(), self._build()
-        periods, now = tuple(map(validity_of, read_chain(self._files[0]))), time.time()
+        versions = self._versions()
+        value, periods = self._build()
+        now = time.time()
         if self.value is not None:
             if (problem := periods[0].problem(now)) and not self._periods[0].problem(now):
                 raise OSError(problem)

@@ -5,9 +5,10 @@ from __future__ import annotations
 import contextlib
 import logging
 import ssl
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from rayraft.links.certificates import CertificateLoader, load_authorities, load_identity, warn_once
+from rayraft.links.validity import Validity
 
 log = logging.getLogger("rayraft")
 
@@ -41,9 +42,15 @@ class TlsCredentials:
             raise UnusableCertificate("this process has no usable TLS certificate")
         return contexts
 
-    def _build(self) -> Contexts:
-        client, server = self._new_context(ssl.PROTOCOL_TLS_CLIENT), self._new_context(ssl.PROTOCOL_TLS_SERVER)
-        return Contexts(client, server, _verified_certificate(client, server))
+    def _build(self) -> tuple[Contexts, tuple[Validity, ...]]:
+        client = self._new_context(ssl.PROTOCOL_TLS_CLIENT)
+        server = self._new_context(ssl.PROTOCOL_TLS_SERVER)
+        connection = _connect_in_memory(client, server)
+        # `ssl` reports the dates of verified certificates and of authorities, so links need no other package.
+        chain = [connection.getpeercert(), *_authorities_in(self._files[0])]
+        periods = dict.fromkeys(map(_validity_of, chain))  # a self-signed certificate is listed twice
+        certificate = connection.getpeercert(binary_form=True) or b""
+        return Contexts(client, server, certificate), tuple(periods)
 
     def _explain(self, error: OSError) -> str:
         cert, key, ca = self._files
@@ -78,8 +85,8 @@ def report_handshake_failure(host: str, error: OSError) -> None:
         log.debug("the TLS handshake with %s failed: %s", host, error)
 
 
-def _verified_certificate(client: ssl.SSLContext, server: ssl.SSLContext) -> bytes:
-    """Perform a handshake in memory and return the server's certificate. Raise ssl.SSLError."""
+def _connect_in_memory(client: ssl.SSLContext, server: ssl.SSLContext) -> ssl.SSLObject:
+    """Perform a handshake in memory and return the client's end. Raise ssl.SSLError."""
     up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
     caller, called = client.wrap_bio(down, up), server.wrap_bio(up, down, server_side=True)
     for side in (caller, called) * 2:  # the server may ask for a second hello
@@ -87,4 +94,17 @@ def _verified_certificate(client: ssl.SSLContext, server: ssl.SSLContext) -> byt
             side.do_handshake()
     caller.do_handshake()
     called.do_handshake()
-    return caller.getpeercert(binary_form=True) or b""
+    return caller
+
+
+def _authorities_in(file: str) -> list[Any]:
+    """Return `ssl`'s descriptions of the CA certificates in a PEM file. Raise OSError."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.load_verify_locations(file)
+    return context.get_ca_certs()
+
+
+def _validity_of(description: Any) -> Validity:
+    start = ssl.cert_time_to_seconds(description["notBefore"])
+    end = ssl.cert_time_to_seconds(description["notAfter"])
+    return Validity(start, end)

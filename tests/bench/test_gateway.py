@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import sys
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -48,13 +49,11 @@ def test_put_load_generator_sends_full_batches_and_records_one_latency_per_reply
     assert len(sent) >= 3
 
 
-def test_gateway_benchmark_is_skipped_with_a_hint_if_openssl_is_missing(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("PATH", str(tmp_path))
+def test_gateway_benchmark_is_skipped_with_a_hint_without_the_tls_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "cryptography", None)
     results = gateway(Plan(), ProgressDisplay(Console(file=io.StringIO())))
     assert (results.rows, len(results.notes)) == ([], 1)
-    assert "install openssl" in results.notes[0]
+    assert "pip install '.[tls]'" in results.notes[0]
 
 
 def test_ray_client_is_skipped_with_an_install_hint_if_it_is_missing(

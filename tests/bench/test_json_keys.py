@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -56,8 +55,6 @@ def check_keys(section: str, stored: Any, results: Results) -> None:
 @pytest.mark.parametrize("file", COMPARISONS.split())
 def test_comparison_writes_the_stored_keys(file: str, monkeypatch: pytest.MonkeyPatch) -> None:
     section, stored = load(file)
-    if section == "gateway" and not shutil.which("openssl"):
-        pytest.skip("openssl is not installed")
     FakeCluster(monkeypatch)
     monkeypatch.setattr(imports, "_time_program", lambda *_: 0.1)
     check_keys(section, stored, SECTIONS[section](Plan(seconds=1), quiet_stage()))

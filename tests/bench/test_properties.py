@@ -26,8 +26,8 @@ def test_parser_follows_java_properties_syntax(text: str, expected: dict[str, st
     assert {key: one.value for key, one in parse_properties(text, "f").items()} == expected
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "iso-8859-1"])
-def test_properties_file_is_read_in_utf8_utf16_and_latin1(tmp_path: Path, encoding: str) -> None:
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
+def test_properties_file_is_read_with_a_byte_order_mark_and_crlf(tmp_path: Path, encoding: str) -> None:
     (path := tmp_path / "f").write_bytes("a=é\\\r\n!\r\nb=2".encode(encoding))
     assert read_properties(path) == {"a": ("é!", f"{path}, line 1"), "b": ("2", f"{path}, line 3")}
 
@@ -36,7 +36,8 @@ def test_properties_file_is_read_in_utf8_utf16_and_latin1(tmp_path: Path, encodi
     ("data", "message"),
     [
         (b"\na=C:\\users", r"line 2: \\users is not a valid escape"),
-        (b"PK\0\3", "not a properties file"),
+        (b"PK\0\3", "not UTF-8 text"),
+        ("a=1\nb=é".encode("iso-8859-1"), r"not UTF-8 text \(line 2\)"),
         (None, "cannot read"),
     ],
 )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import sys
 from unittest.mock import Mock
 
 import pytest
@@ -22,10 +23,10 @@ def test_tls_to_plaintext_ratio_is_computed_per_round() -> None:
     assert figures["of_plain.p50"] == figures["of_plain.rate"] == pytest.approx(1.1)
 
 
-def test_tls_benchmark_is_skipped_with_a_note_if_openssl_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("PATH", "")
+def test_tls_benchmark_is_skipped_with_a_note_without_the_tls_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "cryptography", None)
     results = tls(Plan(), ProgressDisplay(Console(file=io.StringIO())))
-    assert "openssl" in results.notes[0]
+    assert "pip install '.[tls]'" in results.notes[0]
     assert not list(results.figures())
 
 

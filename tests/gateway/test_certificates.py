@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 import time
 from pathlib import Path
 from types import SimpleNamespace
@@ -10,14 +12,14 @@ from unittest.mock import Mock
 import pytest
 
 import rayraft
-from rayraft.gateway.certificates import ServerCertificate
+from rayraft.gateway import x509
+from rayraft.gateway.certificates import ServerCertificate, self_signed_certificate
 from rayraft.links import certificates, tls_acceptor
 from rayraft.links.certificates import DAY_SECONDS
 from rayraft.links.credentials import TlsCredentials
 from rayraft.links.hub import listen
-from rayraft.links.validity import Validity, read_chain, validity_of
 from tests.certificates import Authority, create_certificates
-from tests.gateway.support import Served
+from tests.gateway.support import TOKEN, Served
 from tests.support import until
 
 
@@ -44,7 +46,7 @@ def test_a_failed_renewal_is_retried_although_its_files_are_unchanged(
     for source, target in zip(create_certificates(tmp_path / "new"), files, strict=True):
         source.replace(target)
     with monkeypatch.context() as patch:
-        patch.setattr(certificates, "read_chain", Mock(side_effect=PermissionError("denied")))
+        patch.setattr(x509, "read_chain", Mock(side_effect=PermissionError("denied")))
         assert {certificate.fingerprint for _ in range(3)} == {before}
     assert certificate.fingerprint != before
     assert caplog.text.count("keeps its previous certificate") == 1
@@ -92,6 +94,49 @@ def test_a_renewed_certificate_warns_daily_in_the_last_quarter_of_its_lifetime(
 def test_validity_is_read_from_every_certificate_of_a_chain(tmp_path: Path, days: int) -> None:
     files = Authority().issue(tmp_path, days=days)
     files.cert.write_bytes(b"".join(map(Path.read_bytes, files)).replace(b"\n", b"\r\n"))
-    chain = read_chain(files.cert)
-    assert [(end - start) / DAY_SECONDS for start, end in map(validity_of, chain)] == [30 + days, 60]
-    assert validity_of(chain[0][:40]) == Validity()
+    periods = x509.read_chain(files.cert).periods
+    assert [(end - start) / DAY_SECONDS for start, end in periods] == [30 + days, 60]
+
+
+def test_node_warns_about_the_expiry_of_an_issuer_in_its_chain(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    root = Authority()
+    files = Authority(root).issue(tmp_path, days=365)
+    files.cert.write_bytes(files.cert.read_bytes() + files.ca.read_bytes())
+    files.ca.write_bytes(root.pem)
+    set_day(monkeypatch, 20)
+    TlsCredentials(*map(str, files)).current()
+    (message,) = caplog.messages
+    assert message.startswith(f"an issuer of the TLS certificate '{files.cert}' expires at")
+
+
+def test_gateway_without_the_tls_extra_gives_the_install_command(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files = create_certificates(tmp_path)
+    monkeypatch.setitem(sys.modules, "cryptography", None)
+    with pytest.raises(rayraft.BadConfiguration, match=r"pip install '\.\[tls\]'"):
+        ServerCertificate(files.cert, files.key)
+    with pytest.raises(rayraft.BadConfiguration, match=r"pip install '\.\[tls\]'"):
+        self_signed_certificate(tmp_path / "state" / "certificate.pem")
+    assert not list((tmp_path / "state").iterdir())
+
+
+WITHOUT_THE_EXTRA = """
+import sys
+sys.modules["cryptography"] = None
+import rayraft
+from rayraft.links.credentials import TlsCredentials
+
+url, token, cert, key, ca = sys.argv[1:]
+TlsCredentials(cert, key, ca).current()
+with rayraft.connect(url, token=token, ca_file=ca) as counter:
+    print(counter.increment("n"))
+"""
+
+
+@pytest.mark.long
+def test_gateway_clients_and_links_do_not_need_the_tls_extra(served: Served) -> None:
+    command = [sys.executable, "-c", WITHOUT_THE_EXTRA, served.url(), TOKEN, *served.files]
+    assert subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout == "1\n"

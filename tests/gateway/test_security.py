@@ -90,8 +90,8 @@ def test_a_missing_token_file_admits_no_client(served: Served) -> None:
     assert served.connect().increment("n") == 1
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_token_file_may_be_utf8_or_utf16_with_bom_and_crlf(tmp_path: Path, encoding: str) -> None:
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
+def test_token_file_may_have_a_bom_and_crlf(tmp_path: Path, encoding: str) -> None:
     (tmp_path / "token").write_bytes(" one \r\ntwo".encode(encoding))
     assert read_tokens(tmp_path / "token") == ["one", "two"]
 

@@ -43,7 +43,7 @@ def test_a_token_file_is_read_at_every_dial_and_may_be_missing_for_a_while(
     rotate(served)
     until(lambda: "cannot be read" in caplog.text)
     pending = kv.increment.remote("n")
-    own.write_text(NEW, encoding="utf-16")
+    own.write_text(NEW, encoding="utf-8-sig")
     assert pending.result() == 1
 
 
@@ -83,10 +83,8 @@ def test_a_pipe_is_read_only_once() -> None:
 @pytest.mark.parametrize(
     "data",
     [
-        *(TEXT.encode(name) for name in ("cp1252", "cp437", "utf-16-le", "utf-16-be", "utf-32")),
-        *(f"\ufeff# 上海\n{TEXT}".encode(name) for name in ("utf-8", "utf-16-le", "utf-16-be")),
-        b"one\n" + "two\r\n".encode("utf-16-le"),
-        "one\r\n".encode("utf-16") + b"two\r\n",
+        TEXT.encode(),
+        f"\ufeff# 上海\n{TEXT}".encode(),
         "\ufeffone\r\n\ufeff# joined\r\ntwo\r\n\x1a".encode(),
     ],
 )
@@ -96,11 +94,24 @@ def test_token_files_from_windows(tmp_path: Path, data: bytes) -> None:
 
 
 @pytest.mark.parametrize(
-    "data", [b"first\n\0", b"\x1b[32m# comment", b"first\n\xe4", b"first" + "two\r\n".encode("utf-16-le")]
+    "data",
+    [
+        *(TEXT.encode(name) for name in ("cp1252", "utf-16", "utf-16-le", "utf-16-be", "utf-32")),
+        b"one\n" + "two\r\n".encode("utf-16-le"),
+        "one\r\n".encode("utf-16") + b"two\r\n",
+        b"first\n\0",
+        b"first\n\xe4",
+    ],
 )
 def test_undecodable_lines_never_become_tokens(tmp_path: Path, data: bytes) -> None:
     (tmp_path / "token").write_bytes(data)
-    with pytest.raises(rayraft.BadConfiguration, match="is not text"):
+    with pytest.raises(rayraft.BadConfiguration, match=r"is not UTF-8 text .* Save it as UTF-8"):
+        read_tokens(tmp_path / "token")
+
+
+def test_colored_comment_never_becomes_a_token(tmp_path: Path) -> None:
+    (tmp_path / "token").write_bytes(b"\x1b[32m# comment")
+    with pytest.raises(rayraft.BadConfiguration, match="escape sequences"):
         read_tokens(tmp_path / "token")
 
 

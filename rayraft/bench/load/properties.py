@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import codecs
 import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from rayraft.errors import BadConfiguration
+from rayraft.util.text import decode_text
 
 MAX_FILE_BYTES: Final = 1 << 20
 _BLANKS: Final = " \t\f"
@@ -29,10 +29,9 @@ def read_properties(path: Path) -> dict[str, Property]:
             data = file.read(MAX_FILE_BYTES + 1)
     except OSError as error:
         raise BadConfiguration(f"cannot read {path}: {error.strerror}") from error
-    text = _decode(data)
-    if len(data) > MAX_FILE_BYTES or "\0" in text:
+    if len(data) > MAX_FILE_BYTES:
         raise BadConfiguration(f"{path} is not a properties file: expected at most 1 MiB of key=value lines")
-    return parse_properties(text, str(path))
+    return parse_properties(decode_text(data, str(path)), str(path))
 
 
 def parse_properties(text: str, source: str) -> dict[str, Property]:
@@ -43,17 +42,6 @@ def parse_properties(text: str, source: str) -> dict[str, Property]:
         assert entry is not None  # every part of the pattern is optional
         properties[_unescape(entry[1], origin)] = Property(_unescape(entry[2], origin), origin)
     return properties
-
-
-def _decode(data: bytes) -> str:
-    """Decode as UTF-16 if the data has its BOM, else as UTF-8, else as ISO-8859-1, which is Java's default."""
-    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return data.decode("utf-16", "replace")
-    data = data.removeprefix(codecs.BOM_UTF8)
-    try:
-        return data.decode()
-    except UnicodeDecodeError:
-        return data.decode("iso-8859-1")
 
 
 def _logical_lines(text: str) -> Iterator[tuple[int, str]]:

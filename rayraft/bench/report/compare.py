@@ -32,6 +32,7 @@ from rayraft.bench.report.results import as_html, as_text, merge_warnings
 from rayraft.errors import BadConfiguration
 from rayraft.formats.bench_results import with_current_names
 from rayraft.util.console import make_table, wrap_name
+from rayraft.util.text import decode_text
 
 SIGNIFICANCE_LEVEL: Final = 0.05
 TOO_FEW_REPEATS_VERDICT: Final = "too few repeats to tell"
@@ -56,16 +57,17 @@ class SavedRun:
     def read(cls, source: SavedRunSource, name: str) -> SavedRun:
         """Load a result or a `rayraft bench --json` file of any version. Raises BadConfiguration for all else."""
         name = name if isinstance(source, Mapping) else str(source)
-        try:
+        if isinstance(source, Mapping):
             # A result goes through JSON too, so that its tuples and paths equal those in a file.
-            if isinstance(source, Mapping):
-                content = json.loads(json.dumps(dict(source), default=str))
-            else:
-                content = json.loads(Path(source).expanduser().read_text())
-            content = with_current_names(content)
+            text = json.dumps(dict(source), default=str)
+        else:
+            try:
+                text = decode_text(Path(source).expanduser().read_bytes(), name)
+            except OSError as error:
+                raise BadConfiguration(f"cannot read {name}: {error}") from error
+        try:
+            content = with_current_names(json.loads(text))
             return replace(msgspec.convert(content, cls), path=name, content=content)
-        except (OSError, UnicodeError) as error:
-            raise BadConfiguration(f"cannot read {name}: {error}") from error
         except (ValueError, msgspec.ValidationError) as error:
             raise BadConfiguration(f"{name} was not written by `rayraft bench --json`: {error!r}") from error
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from typing import Final
 
 from rayraft.bench.harness.runner import Rounds, Scenario, round_summaries, run_scenarios
@@ -14,6 +13,7 @@ from rayraft.bench.peers.systems import ETCD, LoadShape, Systems, start_etcd, st
 from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.report.results import Results
+from rayraft.gateway.certificates import missing_tls_extra
 
 TITLE: Final = "Clients outside the cluster"
 TABLE: Final = Table(
@@ -33,8 +33,8 @@ def gateway(plan: Plan, stage: ProgressDisplay) -> Results:
 
     The servers and their clients run on loopback.
     """
-    if not shutil.which("openssl"):
-        return Results(TITLE, [], ["not measured: install openssl, which creates the certificate"])
+    if reason := missing_tls_extra():
+        return Results(TITLE, [], [f"not measured: {reason}"])
     with plan.preloaded_group(stage) as target, plan.disks.directory() as directory:
         group, certificate = target.handle.cluster.name, outside.loopback_certificate(directory)
         starts = {

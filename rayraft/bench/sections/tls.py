@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import multiprocessing
 import os
-import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -35,6 +34,7 @@ from rayraft.bench.report.results import Results, Row
 from rayraft.bench.scratch import scratch_directory
 from rayraft.bench.session import bench_session, node_reports
 from rayraft.errors import RayraftError
+from rayraft.gateway.certificates import missing_tls_extra
 from rayraft.lab.chaos.testbed.certificates import create_certificate, tls_environment
 from rayraft.ray.admin.deadlines import poll
 
@@ -48,8 +48,8 @@ LINK_TIMEOUT_SECONDS: Final = 30.0
 
 def tls(plan: Plan, stage: ProgressDisplay) -> Results:
     """Puts over TLS links compared with plain links, on two local Ray clusters."""
-    if not shutil.which("openssl"):
-        return Results(TITLE, [], ["not measured: openssl is needed to create a certificate, and is not installed"])
+    if reason := missing_tls_extra():
+        return Results(TITLE, [], [f"not measured: {reason}"])
     plan.shut_down_shared_group()
     plan = replace(plan, shared=None)
     rounds = max(MIN_THROUGHPUT_ROUNDS, round(plan.seconds))

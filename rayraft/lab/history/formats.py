@@ -8,18 +8,17 @@ The native format is JSON Lines: a header that names the model, then one operati
 
 from __future__ import annotations
 
-import io
 import re
-from json import detect_encoding
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from rayraft.errors import BadHistory
+from rayraft.errors import BadConfiguration, BadHistory
 from rayraft.lab.history import jepsen
 from rayraft.lab.history.models import MODELS, Model
 from rayraft.lab.history.operations import History, Kind, Operation
+from rayraft.util.text import decode_text
 
 VERSION: Final = 1
 
@@ -32,13 +31,11 @@ class ParsedHistory(NamedTuple):
 
 
 def read(path: Path) -> ParsedHistory:
-    """Read a history file, accepting a byte-order mark and UTF-16. Raises BadHistory or OSError."""
-    content = path.read_bytes()  # read only once, since it may be a pipe
-    encoding = detect_encoding(content)  # works because every format starts with an ASCII character
+    """Read a history file. Raises BadHistory or OSError."""
     try:
-        text = io.TextIOWrapper(io.BytesIO(content), encoding).read()
-    except UnicodeDecodeError as error:
-        raise BadHistory(f"{path.name} is not valid {encoding.upper()} ({error}): save it as UTF-8") from error
+        text = decode_text(path.read_bytes(), path.name)
+    except BadConfiguration as error:
+        raise BadHistory(str(error)) from None
     return parse(text, path.name)
 
 

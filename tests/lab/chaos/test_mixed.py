@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 import subprocess
 from itertools import combinations
 from pathlib import Path
@@ -55,7 +56,7 @@ def test_readers_and_writers_connect_both_directly_and_through_the_gateway() -> 
 
 
 @pytest.mark.long
-@pytest.mark.skipif(certificates.why_not() is not None, reason="needs OpenSSL 3")
+@pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the openssl command")
 def test_machine_certificate_is_valid_for_its_address_only(tmp_path: Path) -> None:
     authority = certificates.Authority(tmp_path)
     command = ["openssl", "verify", "-CAfile", authority.certificate, "-verify_ip", "10.77.0.2"]

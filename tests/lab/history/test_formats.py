@@ -175,9 +175,9 @@ def test_parse_error_names_the_line_and_the_problem(text: str, line: int, proble
     assert line == 0 or f"line {line}: " in str(caught.value)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("text", [REGISTER, edn(A.replace('"x"', '"é–雪"')), OWN])
-def test_history_file_is_read_with_crlf_and_any_unicode_encoding(tmp_path: Path, text: str, encoding: str) -> None:
+def test_history_file_is_read_with_crlf_and_a_byte_order_mark(tmp_path: Path, text: str, encoding: str) -> None:
     path = tmp_path / "history.txt"
     path.write_bytes(text.rstrip("\n").replace("\n", "\r\n").encode(encoding))
     assert read(path).history.operations == parse(text).history.operations
@@ -188,12 +188,11 @@ def test_parser_ignores_a_leading_byte_order_mark() -> None:
 
 
 @pytest.mark.parametrize(
-    ("content", "problem"),
-    [(b"\xff\xfe\x00", "not valid UTF-16"), (edn(A.replace("x", "é")).encode("cp1252"), "not valid UTF-8")],
+    "content", [REGISTER.encode("utf-16"), REGISTER.encode("utf-16-le"), edn(A.replace("x", "é")).encode("cp1252")]
 )
-def test_undecodable_file_is_rejected_with_an_encoding_hint(tmp_path: Path, content: bytes, problem: str) -> None:
+def test_undecodable_file_is_rejected_with_an_encoding_hint(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "blob").write_bytes(content)
-    with pytest.raises(BadHistory, match=f"blob is {problem}.*: save it as UTF-8"):
+    with pytest.raises(BadHistory, match=r"blob is not UTF-8 text .* Save it as UTF-8"):
         read(tmp_path / "blob")
 
 

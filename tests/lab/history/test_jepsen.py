@@ -186,7 +186,7 @@ def test_documented_example_histories_give_the_documented_verdicts(
 @pytest.mark.long
 def test_check_history_escapes_non_ascii_output_in_an_ascii_locale(tmp_path: Path) -> None:
     path = tmp_path / "é.edn"
-    path.write_text(edn("0 invoke read nil", '0 ok read "雪 :smile: [red]"'), encoding="utf-16")
+    path.write_text(edn("0 invoke read nil", '0 ok read "雪 :smile: [red]"'), encoding="utf-8")
     environment = {**os.environ, "LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0", "PYTHONIOENCODING": ""}
     command = [sys.executable, "-m", "rayraft.cli", "check-history", str(path)]
     done = subprocess.run(command, env=environment, capture_output=True)

@@ -2,39 +2,46 @@
 
 from __future__ import annotations
 
-import shutil
-import subprocess
+import time
 from pathlib import Path
 from typing import Final
 
+from rayraft.gateway.certificates import missing_tls_extra
+from rayraft.links.certificates import DAY_SECONDS
+from rayraft.links.validity import Validity
 from rayraft.ray.discovery.link_offers import TLS_FILE_VARIABLES
 
-_REQUEST: Final = (
-    "openssl req -x509 -nodes -days 30 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 "
-    "-pkeyopt ec_param_enc:named_curve"
-)
+VALID_SECONDS: Final = 30 * DAY_SECONDS
 
 
 def why_not() -> str | None:
     """Return the reason why certificates cannot be created on this computer, or None if they can."""
-    if shutil.which("openssl"):
-        usage = subprocess.run(["openssl", "req", "-help"], capture_output=True, text=True)
-        if "-CAkey" in usage.stdout + usage.stderr:
-            return None
-    return "TLS and the gateway require the openssl command, version 3 or later. Install it"
+    reason = missing_tls_extra()
+    return reason and f"TLS and the gateway need a certificate, but {reason}"
 
 
-def create_certificate(directory: Path, name: str, *options: str, address: str | None = None) -> tuple[Path, Path]:
-    """Return a certificate and its key, creating them if needed. It is self-signed unless ``options`` name a signer.
+def create_certificate(
+    directory: Path, name: str, *, address: str | None = None, issuer: tuple[Path, Path] | None = None
+) -> tuple[Path, Path]:
+    """Return a certificate and its key, creating them if needed. Without ``issuer``, it is its own authority.
 
-    With ``address``, it is valid for that address and for loopback.
+    With ``address``, it is valid for that address and for loopback. Check `why_not` first.
     """
+    from rayraft.gateway.x509 import Identity, create_identity
+
     certificate, key = directory / f"{name}.pem", directory / f"{name}.key"
     if not certificate.exists():
-        command = [*_REQUEST.split(), "-subj", f"/CN={name}", "-out", str(certificate), "-keyout", str(key), *options]
-        if address:
-            command += ["-addext", f"subjectAltName=DNS:localhost,IP:127.0.0.1,IP:{address}"]
-        subprocess.run(command, check=True, capture_output=True)
+        now = time.time()
+        identity = create_identity(
+            name,
+            Validity(now, now + VALID_SECONDS),
+            hosts=["localhost", "127.0.0.1", address] if address else [],
+            issuer=Identity.read(*issuer) if issuer else None,
+            is_authority=issuer is None,
+        )
+        key.touch(mode=0o600)
+        key.write_bytes(identity.key_pem)
+        certificate.write_bytes(identity.certificate_pem)
     return certificate, key
 
 
@@ -55,9 +62,8 @@ class Authority:
 
     def issue(self, address: str) -> tuple[Path, Path]:
         """Return the certificate and the key for a machine."""
-        authority, key = create_certificate(self._directory, "authority")
-        signed = "-CA", str(authority), "-CAkey", str(key), "-addext", "basicConstraints=CA:FALSE"
-        return create_certificate(self._directory, address, *signed, address=address)
+        authority = create_certificate(self._directory, "authority")
+        return create_certificate(self._directory, address, address=address, issuer=authority)
 
     def ray_environment(self, address: str) -> dict[str, str]:
         """Return the variables that make Ray, and so the links, use TLS on a machine."""
