@@ -10,14 +10,15 @@ from typing import TYPE_CHECKING, Any
 
 from sortedcontainers import SortedList
 
-from rayraft.machine.marks import any_time, command, query
-from rayraft.machine.moment import after, after_end, cancel, emit, ordered
+from rayraft.machine.api.context import after, cancel, emit, on_process_exit, ordered
+from rayraft.machine.api.decorators import any_time, command, query
+from rayraft.machine.code.former_names import renamed_from
 from rayraft.machine.sealed import number, same
 
 if TYPE_CHECKING:
     from rayraft.machine.typed import HandleMembers
 else:
-    HandleMembers = object  # nodes of earlier versions also run this source
+    HandleMembers = object
 
 _STRINGS = frozenset({str})
 
@@ -60,7 +61,7 @@ class KeyValue(HandleMembers):
     def __init__(self) -> None:
         self._data: dict[str, Any] = {}
         self._keys = SortedList()
-        self._notes: Notes | None = None
+        self._notes: KeyMetadata | None = None
 
     def __getstate__(self) -> Any:
         return self._data if self._notes is None else (self._data, vars(self._notes))
@@ -68,7 +69,7 @@ class KeyValue(HandleMembers):
     def __setstate__(self, state: Any) -> None:
         self._data, notes = state if isinstance(state, tuple) else (state, None)
         self._keys = SortedList(self._data)
-        self._notes = None if notes is None else Notes(**notes)
+        self._notes = None if notes is None else KeyMetadata(**notes)
 
     def _set(self, key: str, value: Any) -> None:
         if type(key) is not str:
@@ -101,7 +102,7 @@ class KeyValue(HandleMembers):
         self._keep(key)
         calls = [after(ttl, self._end, key)] if ttl is not None else []
         if owned:
-            calls.append(after_end(str(owned), self._end, key))
+            calls.append(on_process_exit(str(owned), self._end, key))
         if calls:
             self._notes.ends[key] = calls
 
@@ -201,7 +202,7 @@ class KeyValue(HandleMembers):
         self._notes.versions.update(versions)
         for key, waits in ends.items():
             self._notes.ends[key] = [
-                after_end(wait, self._end, key) if isinstance(wait, str) else after(wait, self._end, key)
+                on_process_exit(wait, self._end, key) if isinstance(wait, str) else after(wait, self._end, key)
                 for wait in waits
                 if wait is not None
             ]
@@ -213,7 +214,7 @@ class KeyValue(HandleMembers):
     def follow(self) -> None:
         """Enable change events and key versions. `rayraft.watch` calls this."""
         if self._notes is None:
-            self._notes = Notes()
+            self._notes = KeyMetadata()
 
     @command(key="key")
     def version(self, key: str) -> int:
@@ -337,7 +338,8 @@ class KeyValue(HandleMembers):
         return len(self._data)
 
 
-class Notes:
+@renamed_from("rayraft.machine.keyvalue.Notes")
+class KeyMetadata:
     """Key metadata: versions and expiry timers. A key unchanged since versions were enabled has version 1."""
 
     def __init__(

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from rayraft.machine.api.context import keep_timers_on_disk
 from rayraft.machine.disk.disk_dict import DiskDict, check_items
-from rayraft.machine.keyvalue import KeyValue, Notes
-from rayraft.machine.moment import keep_timers_on_disk
+from rayraft.machine.keyvalue import KeyMetadata, KeyValue
 
 _STATE_TAG = "disk"  # makes the state unreadable for `KeyValue`, which would otherwise misuse the DiskDict
 
@@ -77,7 +77,7 @@ def _on_disk(items: Mapping[str, Any]) -> Any:
     return items if isinstance(items, DiskDict) else DiskDict(items)
 
 
-def _notes_on_disk(count: int, versions: Mapping[str, int], ends: Mapping[str, list[int]]) -> Notes:
-    notes = Notes(count)
+def _notes_on_disk(count: int, versions: Mapping[str, int], ends: Mapping[str, list[int]]) -> KeyMetadata:
+    notes = KeyMetadata(count)
     notes.versions, notes.ends = _on_disk(versions), _on_disk(ends)
     return notes

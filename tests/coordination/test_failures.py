@@ -10,10 +10,10 @@ import pytest
 
 import rayraft
 from rayraft.coordination.tasks import TaskSource
-from rayraft.errors import BadCall, BadConfiguration
+from rayraft.errors import BadCall
 from rayraft.machine.coordination import retries
 from rayraft.machine.coordination.ledgers import PATIENCE as ENOUGH
-from rayraft.machine.coordination.queues import Jobs
+from rayraft.machine.coordination.queues import QueueState
 from rayraft.machine.coordination.retries import AT_ONCE, LONGEST_REST, MANY
 from tests.coordination.support import WAIT_TIMEOUT, Processes, Solo, Thread
 from tests.support import until
@@ -332,27 +332,8 @@ def test_progress_retry_makes_a_completed_item_pending_again(group: Solo, proces
     assert work_off(group, work, set()) == ["b"]
 
 
-def test_older_coordinator_rejects_job_ids_and_failure_listing_but_still_retries_jobs(
-    group: Solo, processes: Processes
-) -> None:
-    _, ann = processes.new()
-    later = {"counts", "drop", "fail", "failed", "put_back", "retry"}
-    ann._group.commands = frozenset(group.commands - later)  # type: ignore[misc]
-    ann._group.queries = frozenset(group.queries - later)  # type: ignore[misc]
-    jobs, work = rayraft.Queue(ann, "jobs"), rayraft.Progress(ann, "w", items=["a", "b", "bad"])
-    jobs.put_many(["a", "b"])
-    assert work_off(group, jobs, {"a"}, stop=4) == ["a", "a", "a", "a"]
-    assert work_off(group, jobs, set()) == ["a", "b"]
-    assert work_off(group, work, {"bad"}, stop=5) == ["a", "b", "bad", "bad", "bad"]
-    assert work.counts() == {"todo": 1, "doing": 0, "done": 2}
-    with pytest.raises(BadConfiguration, match="upgrade"):
-        jobs.put("a", id="a")
-    with pytest.raises(BadConfiguration, match="upgrade"):
-        work.failed()
-
-
 def test_stored_tracebacks_are_shortened_when_many_jobs_fail() -> None:
-    jobs, desk = Jobs(), Desk()
+    jobs, desk = QueueState(), Desk()
     jobs.put("m/1/a#0", [*range(2 * MANY)], False, desk)
     error = "Traceback\n" + 100 * "far down\n" + "OSError: it broke\n"
     for number in range(2 * MANY):

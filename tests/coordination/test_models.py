@@ -23,7 +23,7 @@ from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.calls import encode_call
 from rayraft.machine.coordination.coordinator import Coordinator
 from rayraft.machine.coordination.ledgers import Ledger
-from rayraft.machine.coordination.locks import Line
+from rayraft.machine.coordination.locks import LockState
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.timer_calls import FIRE_TIMER_COMMAND
 from rayraft.machine.wire.requests import pack_calls
@@ -327,9 +327,9 @@ def test_queue_progress_and_lock_clients_match_the_reference_model(kind: type[Pr
 
 
 def small_ones_overtake(patch: pytest.MonkeyPatch) -> None:
-    enter = Line.enter
+    enter = LockState.enter
 
-    def mutant(self: Line, ticket: str, wish: Any, wait: bool, desk: Any) -> int | None:
+    def mutant(self: LockState, ticket: str, wish: Any, wait: bool, desk: Any) -> int | None:
         waiting, self.waiting = self.waiting, {}
         token = enter(self, ticket, wish, wait, desk)
         if token is None:
@@ -337,7 +337,7 @@ def small_ones_overtake(patch: pytest.MonkeyPatch) -> None:
         self.waiting = waiting
         return token
 
-    patch.setattr(Line, "enter", mutant)
+    patch.setattr(LockState, "enter", mutant)
 
 
 def a_part_is_forgotten(patch: pytest.MonkeyPatch) -> None:

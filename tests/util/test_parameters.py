@@ -44,8 +44,8 @@ RETURNED_CLASSES = (
 INTERNAL_CONSTRUCTORS = {"Batch", "Handle", "Held", "Job", "Part", "Result", *(c.__name__ for c in RETURNED_CLASSES)}
 INTERNAL_METHODS = {"catch_up", "give_back_brought"}
 SETTINGS = (rayraft.Settings, rayraft.ClientConfig, rayraft.Archive)
-# Their source is frozen. Only the primitives call a Coordinator, and the client converts the ttl for a KeyValue.
-FROZEN_CLASSES = (rayraft.Coordinator, rayraft.KeyValue, rayraft.DiskKeyValue)
+# Only the primitives call a Coordinator, and the client converts the ttl for a KeyValue.
+BUILT_IN_CLASSES = (rayraft.Coordinator, rayraft.KeyValue, rayraft.DiskKeyValue)
 NOT_DURATIONS = {"at", "backoff_rate", "max_clock_drift", "minutes", "hours", "days"}
 # These do without `normalize_arguments`. tests/testing/test_durations.py calls each of them with a timedelta.
 SELF_NORMALIZING = {
@@ -61,7 +61,7 @@ def public_callables() -> Iterator[tuple[str, Any]]:
     for name, item in (named | {cls.__name__: cls for cls in RETURNED_CLASSES}).items():
         if not inspect.isclass(item):
             yield name, item
-        elif item not in FROZEN_CLASSES:
+        elif item not in BUILT_IN_CLASSES:
             has_constructor = name not in INTERNAL_CONSTRUCTORS and not dataclasses.is_dataclass(item)
             for member in sorted({*dir(item)} - INTERNAL.get(name, set()) - INTERNAL_METHODS):
                 if not member.startswith("_") or (member == "__init__" and has_constructor):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from rayraft.machine.coordination.places import NamedPlace
+from rayraft.machine.coordination.places import PrimitiveState
 
 if TYPE_CHECKING:
     from rayraft.machine.coordination.coordinator import Coordinator
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 BROKEN = -1  # sent instead of a rank
 
 
-class BarrierState(NamedPlace):
+class BarrierState(PrimitiveState):
     """A barrier.
 
     1. As soon as ``parties`` tickets are waiting, all are released, each with a distinct rank.
@@ -58,7 +58,7 @@ class BarrierState(NamedPlace):
         assert len(self.waiting) < self.parties, "1: they go on together"
 
 
-class LatchState(NamedPlace):
+class LatchState(PrimitiveState):
     """A countdown latch.
 
     1. Once the count reaches 0 it stays there, and no ticket waits.

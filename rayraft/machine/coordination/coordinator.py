@@ -8,29 +8,30 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from rayraft.machine.api.context import after, cancel, emit, now, on_process_exit
+from rayraft.machine.api.decorators import command, marked_methods, query
 from rayraft.machine.calls import freeze_result
 from rayraft.machine.coordination.barriers import BarrierState, LatchState
 from rayraft.machine.coordination.holdings import RUN_OWNER, RunTickets, removals
 from rayraft.machine.coordination.ledgers import SHARED, Ledger
-from rayraft.machine.coordination.locks import Line, Wish
+from rayraft.machine.coordination.locks import LockRequest, LockState
 from rayraft.machine.coordination.part_keys import part_key
-from rayraft.machine.coordination.places import NamedPlace, process_of
+from rayraft.machine.coordination.places import PrimitiveState, process_of
 from rayraft.machine.coordination.pools import CLOSED, SHARED_POOL
-from rayraft.machine.coordination.queues import Jobs
-from rayraft.machine.coordination.registry import KINDS, Places
+from rayraft.machine.coordination.queues import QueueState
+from rayraft.machine.coordination.registry import KINDS, Primitives
 from rayraft.machine.coordination.retries import Retrying
 from rayraft.machine.coordination.runs import CANCELLED, DEDUPLICATED_COMMANDS, RUNS, TIMED_OUT
 from rayraft.machine.coordination.schedules import Definition, Schedules
 from rayraft.machine.coordination.workflows import Submission, Workflows
-from rayraft.machine.marks import command, marked_methods, query
-from rayraft.machine.moment import after, after_end, cancel, emit, now
+from rayraft.machine.pickling.arguments import PLAIN_SCALARS
 
 if TYPE_CHECKING:
     from rayraft.machine.typed import HandleMembers
 else:
-    HandleMembers = object  # nodes of earlier versions also run this source
+    HandleMembers = object
 
-Kind = TypeVar("Kind", bound=NamedPlace)
+Kind = TypeVar("Kind", bound=PrimitiveState)
 Answer = TypeVar("Answer")
 ELECTION = "election/"  # the name prefix of locks whose holder is published to watchers
 
@@ -52,7 +53,7 @@ class Coordinator(HandleMembers):
     # 5. Stored data refers to the four attributes, `_wake`, `_time_over` and `_process_ended`. Never rename them.
 
     def __init__(self) -> None:
-        self._places = Places()
+        self._places = Primitives()
         self._tickets: dict[str, dict[str, tuple[str, int]]] = {}  # process -> ticket -> (primitive, TTL timer)
         self._ends: dict[str, int] = {}  # process -> its exit callback
         self._alarms: dict[str, tuple[float, int]] = {}  # primitive -> (earliest deadline, its timer)
@@ -61,7 +62,7 @@ class Coordinator(HandleMembers):
         return {**vars(self), "_places": self._places.dump()}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state, _places=Places(state["_places"]))
+        vars(self).update(state, _places=Primitives(state["_places"]))
         self._places.migrate()
         vars(self).setdefault("_alarms", {})  # last, as in __init__, because attribute order affects the digest
 
@@ -79,7 +80,7 @@ class Coordinator(HandleMembers):
             )
         return place
 
-    def _matching(self, prefix: str) -> list[tuple[str, NamedPlace]]:
+    def _matching(self, prefix: str) -> list[tuple[str, PrimitiveState]]:
         return [(name, self._places[name]) for name in sorted(each for each in self._places if each.startswith(prefix))]
 
     def _settle(self, name: str) -> None:
@@ -112,7 +113,7 @@ class Coordinator(HandleMembers):
         if tickets is None:
             tickets = self._tickets[process] = {}
             self._ends[process] = (
-                0 if process.startswith(RUN_OWNER) else after_end(process, self._process_ended, process)
+                0 if process.startswith(RUN_OWNER) else on_process_exit(process, self._process_ended, process)
             )
         tickets[ticket] = name, 0
 
@@ -223,14 +224,14 @@ class Coordinator(HandleMembers):
 
         If it is unavailable, return None when the request is queued, or 0 when ``wait`` is False.
         """
-        line = self._place(name, Line, size, size)
-        if line.size != size and not line.is_resized:
-            raise ValueError(f"{name!r} has {line.size} places, not {size}, and is in use: its users must agree")
-        if amount > line.size:
+        lock = self._place(name, LockState, size, size)
+        if lock.size != size and not lock.is_resized:
+            raise ValueError(f"{name!r} has {lock.size} places, not {size}, and is in use: its users must agree")
+        if amount > lock.size:
             self._places.tidy(name)
-            raise ValueError(f"{name!r} has {line.size} places, so nobody can have {amount}: it can be resized")
+            raise ValueError(f"{name!r} has {lock.size} places, so nobody can have {amount}: it can be resized")
         self._register(ticket, name)
-        token = line.enter(ticket, Wish(amount, ttl, value), wait, self)
+        token = lock.enter(ticket, LockRequest(amount, ttl, value), wait, self)
         if token == 0:
             self.end(ticket)
         elif token:
@@ -240,13 +241,13 @@ class Coordinator(HandleMembers):
     @command
     def resize(self, name: str, size: int) -> None:
         """Resize a semaphore. The new size overrides the size that its clients pass."""
-        self._place(name, Line, size, size).resize(size, self)
+        self._place(name, LockState, size, size).resize(size, self)
 
     def _leader(self, name: str) -> tuple[Any, int] | None:
         """Return the value and token of an election's leader."""
-        if name.startswith(ELECTION) and isinstance(line := self._places.get(name), Line):
-            for turn in line.holding.values():
-                return turn.wish.value, turn.token
+        if name.startswith(ELECTION) and isinstance(lock := self._places.get(name), LockState):
+            for turn in lock.holding.values():
+                return turn.request.value, turn.token
         return None
 
     def _announce(self, name: str, before: tuple[Any, int] | None) -> None:
@@ -324,9 +325,9 @@ class Coordinator(HandleMembers):
 
         With ``ids``, duplicate jobs are skipped, and success is a one-item list with the number of jobs added.
         """
-        jobs = self._place(name, Jobs)
-        jobs.maxsize = maxsize
-        done = jobs.put(ticket, values, wait, self, ids, delay)
+        queue = self._place(name, QueueState)
+        queue.maxsize = maxsize
+        done = queue.put(ticket, values, wait, self, ids, delay)
         if done is None:
             self._register(ticket, name)
         self._settle(name)
@@ -350,10 +351,10 @@ class Coordinator(HandleMembers):
         """
         for each in finished:
             self.finish(each)
-        jobs = self._place(name, Jobs)
+        queue = self._place(name, QueueState)
         self._register(ticket, name)
         taker = (keep, ttl) if attempts is None else (keep, ttl, attempts)
-        job = jobs.take(ticket, taker, wait, self)
+        job = queue.take(ticket, taker, wait, self)
         if job is False:
             self.end(ticket)
         self._settle(name)
@@ -403,7 +404,7 @@ class Coordinator(HandleMembers):
         """Mark a queue job or batch work item as done. Return False if the caller no longer holds it."""
         name = self._where(ticket)
         place = self._places.get(name)
-        if not isinstance(place, (Jobs, Ledger)):
+        if not isinstance(place, (QueueState, Ledger)):
             return False
         done = place.finish(ticket, self)
         self._settle(name)
@@ -423,9 +424,9 @@ class Coordinator(HandleMembers):
     def decline(self, ticket: str) -> bool:
         """Requeue a job or work item at the back of its queue. Return whether the caller's request was known."""
         name = self._where(ticket)
-        if not isinstance(jobs := self._places.get(name), Jobs):
+        if not isinstance(queue := self._places.get(name), QueueState):
             return self.leave(ticket)
-        jobs.decline(ticket, self)
+        queue.decline(ticket, self)
         self._settle(name)
         return True
 
@@ -960,5 +961,4 @@ class Coordinator(HandleMembers):
                 assert place.waits(ticket) or place.answer(ticket) is not None, f"2: {ticket} is at {name}"
 
 
-# "*" is `rayraft.machine.arguments.PLAIN_SCALARS`, which nodes of earlier versions cannot import.
-Coordinator.__rayraft_sealed__ = dict.fromkeys(marked_methods(Coordinator), {"*": False})  # type: ignore[attr-defined]  # noqa: RUF024
+Coordinator.__rayraft_sealed__ = dict.fromkeys(marked_methods(Coordinator), {PLAIN_SCALARS: False})  # type: ignore[attr-defined]  # noqa: RUF024

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec import field
 from msgspec.structs import asdict, astuple
 
+from rayraft.machine.api.context import new_token, now
 from rayraft.machine.coordination.indexes import SortedNames, TicketIndex, without_indexes
 from rayraft.machine.coordination.places import process_of
 from rayraft.machine.coordination.pools import DISPATCHER, SHARED_POOL, Pool, Pooling
@@ -33,7 +34,6 @@ from rayraft.machine.coordination.runs import (
     known_generation,
 )
 from rayraft.machine.coordination.wakeups import WakeupHeap
-from rayraft.machine.moment import new_token, now
 
 if TYPE_CHECKING:
     from rayraft.machine.coordination.coordinator import Coordinator

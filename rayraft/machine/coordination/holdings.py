@@ -10,8 +10,8 @@ from bisect import bisect
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from rayraft.machine.api.context import emit, now
 from rayraft.machine.coordination.places import process_of
-from rayraft.machine.moment import emit, now
 
 if TYPE_CHECKING:
     from rayraft.machine.coordination.coordinator import Coordinator

@@ -5,32 +5,35 @@ from __future__ import annotations
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from rayraft.machine.api.context import new_token, now
+from rayraft.machine.code.former_names import renamed_from
 from rayraft.machine.coordination.indexes import TicketIndex
-from rayraft.machine.coordination.places import NamedPlace, process_of
-from rayraft.machine.moment import new_token, now
+from rayraft.machine.coordination.places import PrimitiveState, process_of
 
 if TYPE_CHECKING:
     from rayraft.machine.coordination.coordinator import Coordinator
 
 
-class Wish(NamedTuple):
+@renamed_from("rayraft.machine.coordination.locks.Wish")
+class LockRequest(NamedTuple):
     amount: int = 1
     ttl: float | None = None
     value: Any = None  # visible to other clients while this one holds the permits
 
 
-PLAIN = Wish()
+PLAIN = LockRequest()
 _AMOUNT = attrgetter("amount")
 
 
 class Turn(NamedTuple):
-    wish: Wish
+    request: LockRequest
     token: int
     since: float
 
 
-class Line(NamedPlace):
-    """A lock, a semaphore or an election. A `Wish` is a request for permits, and a `Turn` is a grant.
+@renamed_from("rayraft.machine.coordination.locks.Line")
+class LockState(PrimitiveState):
+    """A lock, a semaphore or an election. A `LockRequest` is a request for permits, and a `Turn` is a grant.
 
     1. At most ``size`` permits are held at a time. Shrinking evicts no holder, so ``free`` may be negative.
     2. Requests are granted in arrival order, so small ones never overtake a large one. Only requests for more than
@@ -41,29 +44,29 @@ class Line(NamedPlace):
     size: int
     free: int
     holding: dict[str, Turn] = {}
-    waiting: TicketIndex[Wish] = {}  # type: ignore[assignment]
+    waiting: TicketIndex[LockRequest] = {}  # type: ignore[assignment]
     is_resized: bool = False  # the size was set explicitly and overrides the size that clients pass
 
     def __post_init__(self) -> None:
         self.waiting = TicketIndex(_AMOUNT, self.waiting)
 
-    def enter(self, ticket: str, wish: Wish, wait: bool, coord: Coordinator) -> int | None:
+    def enter(self, ticket: str, request: LockRequest, wait: bool, coord: Coordinator) -> int | None:
         """Request permits and return a fencing token if they are granted.
 
         If they are unavailable, return None when the request is queued, or 0 when ``wait`` is False.
         """
-        if wish.amount <= self.free and (not self.waiting or self._first() is None):
-            return self._grant(ticket, wish, coord)
+        if request.amount <= self.free and (not self.waiting or self._first() is None):
+            return self._grant(ticket, request, coord)
         if not wait:
             return 0
-        self.waiting[ticket] = wish
+        self.waiting[ticket] = request
         return None
 
-    def _grant(self, ticket: str, wish: Wish, coord: Coordinator) -> int:
-        self.free -= wish.amount
+    def _grant(self, ticket: str, request: LockRequest, coord: Coordinator) -> int:
+        self.free -= request.amount
         token = new_token()
-        self.holding[ticket] = Turn(wish, token, now())
-        coord.begin(ticket, wish.ttl)
+        self.holding[ticket] = Turn(request, token, now())
+        coord.begin(ticket, request.ttl)
         return token
 
     def _first(self) -> str | None:
@@ -80,7 +83,7 @@ class Line(NamedPlace):
 
     def leave(self, ticket: str, coord: Coordinator) -> None:
         if (turn := self.holding.pop(ticket, None)) is not None:
-            self.free += turn.wish.amount
+            self.free += turn.request.amount
         else:
             self.waiting.pop(ticket, None)
         coord.end(ticket)
@@ -94,20 +97,22 @@ class Line(NamedPlace):
         """Return the stored form, which is compact for the common case of one holder and no waiters."""
         if self.size == len(self.holding) == 1 and not self.waiting and not self.is_resized:
             for ticket, turn in self.holding.items():
-                if turn.wish == PLAIN:
+                if turn.request == PLAIN:
                     return ticket, turn.token, turn.since
-        holding = {ticket: (*turn.wish, turn.token, turn.since) for ticket, turn in self.holding.items()}
-        waiting = {ticket: (*wish,) for ticket, wish in self.waiting.items()}
+        holding = {ticket: (*turn.request, turn.token, turn.since) for ticket, turn in self.holding.items()}
+        waiting = {ticket: (*request,) for ticket, request in self.waiting.items()}
         return self.size, self.free, holding, waiting, *([True] if self.is_resized else [])
 
     @classmethod
-    def load(cls, values: tuple[Any, ...]) -> Line:
+    def load(cls, values: tuple[Any, ...]) -> LockState:
         if len(values) == 3:
             ticket, token, since = values
             return cls(1, 0, {ticket: Turn(PLAIN, token, since)})
         size, free, holding, waiting, *resized = values
-        holding = {ticket: Turn(Wish(*wish), token, since) for ticket, (*wish, token, since) in holding.items()}
-        waiting = {ticket: Wish(*wish) for ticket, wish in waiting.items()}
+        holding = {
+            ticket: Turn(LockRequest(*request), token, since) for ticket, (*request, token, since) in holding.items()
+        }
+        waiting = {ticket: LockRequest(*request) for ticket, request in waiting.items()}
         return cls(size, free, holding, waiting, bool(resized))  # type: ignore[arg-type]
 
     @property
@@ -128,9 +133,9 @@ class Line(NamedPlace):
                 {
                     "process": process_of(ticket),
                     "since": turn.since,
-                    "amount": turn.wish.amount,
+                    "amount": turn.request.amount,
                     "token": turn.token,
-                    "value": turn.wish.value,
+                    "value": turn.request.value,
                 }
                 for ticket, turn in self.holding.items()
             ],
@@ -138,7 +143,7 @@ class Line(NamedPlace):
         }
 
     def check(self) -> None:
-        held = sum(turn.wish.amount for turn in self.holding.values())
+        held = sum(turn.request.amount for turn in self.holding.values())
         assert held + self.free == self.size, "1: it is known how much is free"
         assert self.free >= 0 or self.is_resized, "1: no more than there is"
         first = self._first()

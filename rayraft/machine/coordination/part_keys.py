@@ -12,7 +12,7 @@ from pathlib import PosixPath, PurePosixPath
 from typing import Any, Final
 from uuid import UUID
 
-from rayraft.machine.digest import digest_of
+from rayraft.machine.hashing.digest import digest_of
 
 # A client sends (SEALED_PART, key, sealed part, *former keys) for a part that is not its key.
 SEALED_PART: Final = "__rayraft_part__"

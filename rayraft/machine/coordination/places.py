@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from rayraft.machine.coordination.coordinator import Coordinator
 
 
-class NamedPlace(Struct):
+class PrimitiveState(Struct):
     """The base class of named coordination primitives, such as locks and queues.
 
     Each client request that waits on a primitive or holds part of it has a unique ID, its ticket.

@@ -7,9 +7,9 @@ from typing import Final
 
 from msgspec import Struct
 
+from rayraft.machine.api.context import new_token, now
 from rayraft.machine.coordination.indexes import TicketIndex
 from rayraft.machine.coordination.retries import Retrying
-from rayraft.machine.moment import new_token, now
 
 SHARED_POOL: Final = ""  # serves clients that name no pool; it is always open and has no `Pool`
 DISPATCHER: Final = "dispatcher"  # a pool without runs, for the actor that reopens the others
@@ -17,7 +17,7 @@ CLOSED: Final = "closed"  # the response when a run is submitted to a closed poo
 
 
 class Pool(Struct):
-    """One worker pool. Like a `NamedPlace`, it is stored by field position.
+    """One worker pool. Like a `PrimitiveState`, it is stored by field position.
 
     Its actors' names include the generation, so a new actor is never confused with one that is exiting.
     """

@@ -7,6 +7,7 @@ from collections.abc import Hashable, Iterable, Sequence
 from heapq import heappop, heappush
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
+from rayraft.machine.code.former_names import renamed_from
 from rayraft.machine.coordination.indexes import TicketIndex, without_indexes
 from rayraft.machine.coordination.places import process_of
 from rayraft.machine.coordination.retries import Retrying
@@ -20,7 +21,8 @@ Taker: TypeAlias = tuple[Any, ...]
 REMEMBERED: Final = 100_000  # completed job IDs kept for deduplication; up to twice as many may be known
 
 
-class Jobs(Retrying):
+@renamed_from("rayraft.machine.coordination.queues.Jobs")
+class QueueState(Retrying):
     """The jobs of one queue.
 
     1. A job is queued, delayed, dead-lettered, held by one ticket, or finished.

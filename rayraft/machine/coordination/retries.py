@@ -7,8 +7,8 @@ from heapq import heappop, heappush
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from rayraft.machine.coordination.places import NamedPlace, process_of
-from rayraft.machine.moment import now
+from rayraft.machine.api.context import now
+from rayraft.machine.coordination.places import PrimitiveState, process_of
 
 if TYPE_CHECKING:
     from rayraft.machine.coordination.coordinator import Coordinator
@@ -27,7 +27,7 @@ def backoff(failures: int) -> float:
     return min(LONGEST_REST, FIRST_REST * 2 ** min(failures - AT_ONCE - 1, 30)) if failures > AT_ONCE else 0.0
 
 
-class Retrying(NamedPlace, kw_only=True):  # kw_only puts these fields after those of a subclass
+class Retrying(PrimitiveState, kw_only=True):  # kw_only puts these fields after those of a subclass
     """The retry logic shared by queues, ledgers and runs. An item is the key of a unit of work.
 
     1. Work that has failed more than `AT_ONCE` times backs off exponentially (``resting``), and other work goes first.

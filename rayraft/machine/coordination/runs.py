@@ -47,7 +47,7 @@ def known_generation(ticket: str) -> int:
 
 
 class Run(Struct):
-    """One workflow run. Nodes never unpickle its payloads. Like a `NamedPlace`, it is stored by field position."""
+    """One workflow run. Nodes never unpickle its payloads. Like a `PrimitiveState`, it is stored by field position."""
 
     again: tuple[Sequence[str], bool] = (), True  # steps to repeat after a failure; if False, only on an explicit retry
     begun: int = 0  # attempts since its last completed step

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from msgspec import Struct
 from msgspec.structs import astuple
 
+from rayraft.machine.api.context import now
 from rayraft.machine.coordination.cron import DOWNTIME, Cron, Timetable, tick_name
 from rayraft.machine.coordination.flows import DRIFT, FAR
 from rayraft.machine.coordination.runs import ARGUMENTS, CANCELLED, Run
 from rayraft.machine.coordination.workflows import Submission, Workflows
-from rayraft.machine.moment import now
 
 if TYPE_CHECKING:
     from rayraft.machine.coordination.coordinator import Coordinator
@@ -40,7 +40,7 @@ class Definition(NamedTuple):
 
 
 class ScheduleState(Struct):
-    """One schedule. Like a `NamedPlace`, it is stored by field position."""
+    """One schedule. Like a `PrimitiveState`, it is stored by field position."""
 
     definition: Sequence[Any] = ()  # the fields of a `Definition`
     expressions: list[tuple[int, Sequence[Any]]] = []  # a `Timetable` in built-in types

@@ -9,6 +9,7 @@ from collections.abc import Collection, Sequence
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from rayraft.machine.api.context import after, cancel, new_token, now
 from rayraft.machine.coordination.children import Parenting
 from rayraft.machine.coordination.deadlocks import blocked_runs
 from rayraft.machine.coordination.flows import FAR
@@ -35,7 +36,6 @@ from rayraft.machine.coordination.runs import (
     Run,
     known_generation,
 )
-from rayraft.machine.moment import after, cancel, new_token, now
 
 if TYPE_CHECKING:
     from rayraft.machine.coordination.coordinator import Coordinator

@@ -11,8 +11,8 @@ from rayraft.lab.simulation.plan import Feature, Poison
 from rayraft.machine.api.services import Services
 from rayraft.machine.calls import load_call
 from rayraft.machine.coordination.flows import Scheduling
-from rayraft.machine.coordination.locks import Line
-from rayraft.machine.coordination.queues import Jobs
+from rayraft.machine.coordination.locks import LockState
+from rayraft.machine.coordination.queues import QueueState
 from rayraft.machine.disk.rows import RowStore
 from rayraft.machine.instance import Instance
 from rayraft.machine.sharding.moves.index import MemoryIndex
@@ -42,7 +42,7 @@ BACKUPS, WRONG_DISKS = runs_with(Feature.BACKUPS), runs_with(Feature.WRONG_DISKS
 @detected(WORKERS, "mutual exclusion")
 def a_lock_is_granted_twice(patch: Patch) -> None:
     """A lock that is held by one is given to a second one."""
-    patch.setattr(Line, "enter", lambda self, ticket, wish, wait, desk: self._grant(ticket, wish, desk))
+    patch.setattr(LockState, "enter", lambda self, ticket, wish, wait, desk: self._grant(ticket, wish, desk))
 
 
 @detected(WORKERS, "increasing tokens")
@@ -54,12 +54,12 @@ def a_fencing_token_repeats(patch: Patch) -> None:
 def a_finished_job_is_requeued(patch: Patch) -> None:
     """A job that was acknowledged goes back into the queue."""
 
-    def finish(self: Jobs, ticket: str, desk: Any) -> bool:
+    def finish(self: QueueState, ticket: str, desk: Any) -> bool:
         had = ticket in self.taken
         self.leave(ticket, desk)
         return had
 
-    patch.setattr(Jobs, "finish", finish)
+    patch.setattr(QueueState, "finish", finish)
 
 
 @detected(WORKERS, "complete watch")
@@ -75,8 +75,8 @@ def exit_callbacks_never_run(patch: Patch) -> None:
 
 @detected(WORKERS, "semaphore limit", first_seed=1)
 def a_resized_semaphore_exceeds_its_size(patch: Patch) -> None:
-    resize = Line.resize
-    patch.setattr(Line, "resize", lambda self, size, desk: resize(self, size + 9, desk))
+    resize = LockState.resize
+    patch.setattr(LockState, "resize", lambda self, size, desk: resize(self, size + 9, desk))
 
 
 @detected(WORKERS, "stable step result", first_seed=1)

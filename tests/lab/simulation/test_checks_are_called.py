@@ -25,7 +25,7 @@ NOT_SIMULATED = {
     "LatchState": "the simulated workers use no latches",
     "Ledger": "the simulated workers use no ledgers",
     "TimerTable": "the simulated clients set no TTLs",
-    "NamedPlace": "its check is abstract",
+    "PrimitiveState": "its check is abstract",
     "LeaderLocality": "the event loop of a real node owns it",
     "StateReader": "it forks and starts threads",
 }
