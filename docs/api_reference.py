@@ -109,7 +109,7 @@ HIDDEN = {
     "ShardedCluster": "numbers routes",
     "Holding": "catch_up in_a_loop is_over lose sure_until update",
     "Task": "finish_steps",
-    "TaskSource": "finish finish_and_go_on give_back_brought knows_failures",
+    "TaskSource": "finish finish_and_go_on give_back_brought",
     "KeyValue": "commit follow read unchanged",
 }
 WITHOUT_MEMBERS = ("Coordinator", "DiskKeyValue", "Replicated")

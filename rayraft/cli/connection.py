@@ -11,6 +11,7 @@ import typer
 
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
 from rayraft.connecting import connect
+from rayraft.coordination.coordinator_check import check_coordinator, is_coordinator
 from rayraft.errors import BadConfiguration
 from rayraft.gateway.tokens import CA_FILE_VARIABLE, TOKEN_VARIABLE
 from rayraft.gateway.url import is_url
@@ -55,3 +56,17 @@ def connected(
 
         with ray_session(address, local=False):
             yield connect(name, timeout=timeout)
+
+
+@contextlib.contextmanager
+def connected_coordinator(
+    name: str, address: str | None, token_file: Path | None, ca_file: Path | None
+) -> Iterator[Handle]:
+    """Like `connected`, for a command that needs a `rayraft.Coordinator`."""
+    with connected(name, address, token_file, ca_file) as handle:
+        if not is_coordinator(handle):
+            raise BadConfiguration(
+                f"{handle.name!r} has no locks, jobs or workflows: its object is not a rayraft.Coordinator. Pass the "
+                "name of a coordinator, as shown by `rayraft list`"
+            )
+        yield check_coordinator(handle)

@@ -17,14 +17,12 @@ from rayraft.cli.common import (
     print_json,
     print_table,
 )
-from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOption, connected
+from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOption, connected, connected_coordinator
 from rayraft.cli.guarded_job import guarded_job
 from rayraft.cli.stdout import is_closed_pipe, print_data, reserve_stdout
-from rayraft.client.handle import supports_query
 from rayraft.client.watches.watch import watch as follow
 from rayraft.coordination.locks import Lock
 from rayraft.coordination.payloads import read_overview
-from rayraft.errors import BadConfiguration
 from rayraft.gateway.url import is_url
 
 
@@ -82,9 +80,7 @@ def locks(
     Shows holders and waiters. Each process is identified by its machine, its PID and a unique suffix. Unused primitives
     are not stored, so they are not listed.
     """
-    with connected(name, address, token_file, ca_file) as handle:
-        if not supports_query(handle, "overview"):
-            raise BadConfiguration(f"{handle.name!r} has no locks: its object is not a rayraft.Coordinator")
+    with connected_coordinator(name, address, token_file, ca_file) as handle:
         primitives: dict[str, dict[str, Any]] = read_overview(handle)
     if as_json:
         print_json(primitives)

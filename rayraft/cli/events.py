@@ -20,8 +20,8 @@ from rayraft.cli.common import (
     stderr_console,
 )
 from rayraft.cli.run_report import RunRow
-from rayraft.client.handle import supports_query
 from rayraft.connecting import connect
+from rayraft.coordination.coordinator_check import is_current_coordinator
 from rayraft.errors import RayraftError
 from rayraft.machine.coordination.runs import FAILED
 from rayraft.ray.admin.cluster import find_cluster
@@ -81,7 +81,7 @@ def failed_run_events(name: str) -> list[MergedEvent]:
     """Return an event for each failed workflow run, or an empty list if there are none or the group is down."""
     try:
         with connect(name, timeout=CONNECT_TIMEOUT_SECONDS) as handle:
-            failed_runs = dict(Flows(handle).list(state=FAILED)) if supports_query(handle, "runs") else {}
+            failed_runs = dict(Flows(handle).list(state=FAILED)) if is_current_coordinator(handle) else {}
     except RayraftError:
         return []
     failed = [RunRow.from_summary(run, facts) for run, facts in failed_runs.items()]

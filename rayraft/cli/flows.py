@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
 import shlex
 import time
 from collections import Counter
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Annotated, Any
 
 import typer
@@ -24,9 +21,9 @@ from rayraft.cli.common import (
     printable,
     subcommands,
 )
-from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOption, connected
+from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOption, connected_coordinator
 from rayraft.cli.run_report import RunReport, RunRow, Wait, run_warning
-from rayraft.client.handle import Handle, supports_query
+from rayraft.client.handle import Handle
 from rayraft.errors import BadConfiguration
 from rayraft.machine.coordination.runs import DONE, FAILED
 from rayraft.machine.paused_runs import describe_pause
@@ -46,17 +43,6 @@ RunPrefixArgument = Annotated[
 RunNameArgument = Annotated[
     str, typer.Argument(metavar="RUN", help="Name of the run, as shown by `rayraft flows list`.")
 ]
-
-
-@contextlib.contextmanager
-def _coordinator(name: str, address: str | None, token_file: Path | None, ca_file: Path | None) -> Iterator[Handle]:
-    with connected(name, address, token_file, ca_file) as handle:
-        if not supports_query(handle, "runs"):
-            raise BadConfiguration(
-                f"{handle.name!r} does not support workflows: its object is not a rayraft.Coordinator, or is an "
-                f"older version of it. Upgrade an older one with `rayraft upgrade {handle.name} rayraft:Coordinator`"
-            )
-        yield handle
 
 
 def _require_existing_run(handle: Handle, run: str) -> Flow:
@@ -109,7 +95,7 @@ def list_runs(
     A resting run waits without a process, for example for a timer or a message. A left run has lost the program that
     was executing it, and resumes when a client requests its result.
     """
-    with _coordinator(name, address, token_file, ca_file) as handle:
+    with connected_coordinator(name, address, token_file, ca_file) as handle:
         runs = Flows(handle)
         if state or after is not None or not limit:
             listing = dict(runs.list(prefix, state=state, after=after or "", limit=limit + 1 if limit else None))
@@ -153,7 +139,7 @@ def steps(
 
     Pass a step's number to `rayraft flows retry --step`. A run's history is discarded once the run succeeds.
     """
-    with _coordinator(name, address, token_file, ca_file) as handle:
+    with connected_coordinator(name, address, token_file, ca_file) as handle:
         report = RunReport(handle, run)
         rows = [*report.all_completed_steps()]
     if as_json:
@@ -205,7 +191,7 @@ def retry(
 
     Failed steps are rerun. Completed steps are not.
     """
-    with _coordinator(name, address, token_file, ca_file) as handle:
+    with connected_coordinator(name, address, token_file, ca_file) as handle:
         if not _require_existing_run(handle, run).retry(step):
             raise BadConfiguration(f"{run} is neither failed nor cancelled: nothing was changed")
         resumes_automatically = handle.runs(run, exact=True)[run]["kept"]
@@ -226,7 +212,7 @@ def resume(
 
     `rayraft restore` pauses those that it copies from an archive. They repeat whatever the original has done since.
     """
-    with _coordinator(name, address, token_file, ca_file) as handle:
+    with connected_coordinator(name, address, token_file, ca_file) as handle:
         count = Flows(handle).resume(prefix)
     typer.echo(f"{count:,} resumed")
 
@@ -244,7 +230,7 @@ def cancel(
 
     Each run gets a CancelledError at its next step or wait, and can then clean up.
     """
-    with _coordinator(name, address, token_file, ca_file) as handle:
+    with connected_coordinator(name, address, token_file, ca_file) as handle:
         known = [_require_existing_run(handle, run) for run in runs]
         finished = [run.name for run in known if not (run.terminate() if terminate else run.cancel())]
     typer.echo(f"{len(runs) - len(finished)} cancelled")
@@ -265,7 +251,7 @@ def send(
 
     The workflow function receives the message from `rayraft.receive`.
     """
-    with _coordinator(name, address, token_file, ca_file) as handle:
+    with connected_coordinator(name, address, token_file, ca_file) as handle:
         _require_existing_run(handle, run).send(message)
 
 
@@ -290,7 +276,7 @@ def forget(
 
     Starting a run with a deleted name executes it again.
     """
-    with _coordinator(name, address, token_file, ca_file) as handle:
+    with connected_coordinator(name, address, token_file, ca_file) as handle:
         runs, age = Flows(handle), older_than * 86400
         before = time.time() - age
         count = runs.forget(prefix, state=state or DONE, older_than=age)

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Hashable, Iterator
-from pathlib import Path
+from collections.abc import Hashable
 from typing import Annotated, Any, Literal
 
 import typer
@@ -18,8 +16,8 @@ from rayraft.cli.common import (
     print_table,
     subcommands,
 )
-from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOption, connected
-from rayraft.client.handle import Handle, supports_query
+from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOption, connected_coordinator
+from rayraft.client.handle import Handle
 from rayraft.client.waiting import wait
 from rayraft.coordination.payloads import list_failures, seal_ids
 from rayraft.coordination.tasks import Failure
@@ -35,17 +33,6 @@ jobs_app = subcommands(
 JobSourceArgument = Annotated[
     str, typer.Argument(metavar="PLACE", help="A queue or batch job, such as queue/jobs or progress/embed.")
 ]
-
-
-@contextlib.contextmanager
-def _coordinator(name: str, address: str | None, token_file: Path | None, ca_file: Path | None) -> Iterator[Handle]:
-    with connected(name, address, token_file, ca_file) as handle:
-        if not supports_query(handle, "failed"):
-            raise BadConfiguration(
-                f"{handle.name!r} does not track failed jobs: its object is not a rayraft.Coordinator, or is an "
-                f"older version of it. Upgrade an older one with `rayraft upgrade {handle.name} rayraft:Coordinator`"
-            )
-        yield handle
 
 
 def _check_job_source(place: str) -> str:
@@ -75,7 +62,7 @@ def failed(
     Jobs that are backing off are retried automatically; the rest are dead-lettered. Use `rayraft jobs retry` to retry
     them now or `rayraft jobs cancel` to drop them. With --json, errors are shown in full.
     """
-    with _coordinator(name, address, token_file, ca_file) as handle:
+    with connected_coordinator(name, address, token_file, ca_file) as handle:
         listing = wait(list_failures(handle, _check_job_source(place) if place else "", NO_LIMIT, values=as_json))
     failures = {path: [Failure(*each) for each in all_of] for path, all_of in listing.items() if place in ("", path)}
     if as_json:
@@ -115,7 +102,7 @@ def retry(
     They become available immediately, with their failure counts reset. A completed part of a batch job is processed
     again.
     """
-    with _coordinator(name, address, token_file, ca_file) as handle:
+    with connected_coordinator(name, address, token_file, ca_file) as handle:
         if ids:
             _call_for_each_job_id(handle, _check_job_source(place), ids, "retry")
         typer.echo(f"{place}: {len(ids) if ids else handle.retry(_check_job_source(place))} requeued")
@@ -134,7 +121,7 @@ def cancel(
 
     Dropped jobs are never processed. A worker holding one is notified that it has lost the job.
     """
-    with _coordinator(name, address, token_file, ca_file) as handle:
+    with connected_coordinator(name, address, token_file, ca_file) as handle:
         _call_for_each_job_id(handle, _check_job_source(place), ids, "drop")
         typer.echo(f"{place}: {len(ids)} dropped")
 
@@ -151,7 +138,7 @@ def retry_or_drop(handle: Handle, place: str, action: Literal["retry", "drop"], 
     known = {
         repr(each[0]): each[0] for each in list_failed_jobs(handle, _check_job_source(place), NO_LIMIT).get(place, ())
     }
-    if id not in known or not getattr(handle, action)(place, seal_ids(handle, action, place, [known[id]])):
+    if id not in known or not getattr(handle, action)(place, seal_ids(action, place, [known[id]])):
         raise BadConfiguration(f"{place} no longer has a failed job with ID {id}")
     return f"{place} {format_job_id(known[id])} {'requeued' if action == 'retry' else 'dropped'}"
 
@@ -166,7 +153,7 @@ def _call_for_each_job_id(handle: Handle, place: str, ids: list[str], method: st
     for typed in ids:
         readings = [typed, int(typed)] if typed.isdecimal() else [typed]
         candidates = [known[typed]] if typed in known else readings
-        if not any(getattr(handle, method)(place, seal_ids(handle, method, place, [id])) for id in candidates):
+        if not any(getattr(handle, method)(place, seal_ids(method, place, [id])) for id in candidates):
             unknown.append(typed)
     if unknown:
         raise BadConfiguration(f"{place} has no job to {method} with ID {', '.join(unknown)}")

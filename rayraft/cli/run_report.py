@@ -12,7 +12,6 @@ from typing import Any, Final, NamedTuple
 from rayraft.cli.common import format_time, printable
 from rayraft.cli.pickle_preview import is_kind, outline, padded, preview
 from rayraft.client.handle import Handle
-from rayraft.coordination.features import features_of
 from rayraft.errors import BadConfiguration
 from rayraft.machine.coordination.runs import (
     CANCELLED,
@@ -24,7 +23,6 @@ from rayraft.machine.coordination.runs import (
     TIMED_OUT,
     WAITING,
     WORKING,
-    Run,
 )
 from rayraft.machine.paused_runs import describe_pause
 from rayraft.util.console import format_duration, format_size
@@ -72,7 +70,7 @@ def waits_of(status: dict[str, Any]) -> list[Wait]:
     waits, until = [*map(Wait.parse, status.get("waits_for", ()))], status["until"]
     if until is not None and all(each.until != until // 1 for each in waits):
         waits.insert(0, Wait("a timer", until))
-    if state == RESTING and not waits:  # an older coordinator does not report a wait for a message
+    if state == RESTING and not waits:  # a run that an older version suspended has no record of its waits
         return [Wait("the end of its backoff after a crash" if status["error"] else MESSAGE)]
     if status.get("cleaning_up") and not (waits or status["doing"]):
         return [Wait("its cleanup")]
@@ -150,7 +148,6 @@ class RunReport:
         if (status := handle.runs(name, exact=True).get(name)) is None:
             raise BadConfiguration(f"there is no run {name!r}: see `rayraft flows list {handle.name}`")
         self._handle, self._name, self.status = handle, name, describe_pause(status)
-        self._copy: Run | None = None
         self._pending_attempts: list[Any] = []
         self.step_count: int = status["steps"]
 
@@ -180,22 +177,14 @@ class RunReport:
         return f"previous attempt: {text}" if text and self.status["state"] in (WORKING, WAITING) else text
 
     def _page(self, start: int, limit: int) -> Any:
-        if features_of(self._handle).ownership:
-            return self._handle.run_steps(self._name, start, limit, PREVIEW_BYTES)
-        if self._copy is None:  # an older coordinator sends only whole entries, and knows no attempts
-            history: list[Any] = []
-            while (stored := self._handle.run(self._name, len(history))) and stored[-1]:
-                history += [(key, (*step[:3], step[3][:PREVIEW_BYTES], step[4])) for key, step in stored[-1]]
-            self._copy = Run()
-            self._copy.keep_steps(dict(history))
-        return self._copy.step_page(start, limit, PREVIEW_BYTES)
+        return self._handle.run_steps(self._name, start, limit, PREVIEW_BYTES)
 
     def _completed_step(
         self, number: int, call: str, header: bytes, well: bool, data: bytes, at: float, _size: int, attempt: Any
     ) -> dict[str, Any]:
         text = describe_outcome(HistoryEntry.load("", (call, header, well, data, at)))
         row = _step_row(call, attempt) | {"number": number, "well": well, "at": at + self.status["ahead"]}
-        if attempt is None and features_of(self._handle).ownership:  # only retries are reported
+        if attempt is None:  # only retries are reported
             row["attempt"] = 1
         return row | {"next_retry": None, "result": text if well else None, "error": None if well else text}
 

@@ -16,7 +16,7 @@ import logging
 import sys
 import time
 from asyncio import _get_running_loop as running_loop
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import cached_property
 from types import TracebackType
@@ -31,6 +31,7 @@ from rayraft.client.guarded.room import room_of
 from rayraft.client.hints import cannot_set_attribute_error, not_a_container_error, reject_await
 from rayraft.client.idempotency import IdempotencyKey, check_not_chunked
 from rayraft.client.interception import caller_interceptor, current_interceptor, workflow_scope
+from rayraft.client.other_python import OtherPython
 from rayraft.client.process.identity import this_process
 from rayraft.client.process.provider import DEFAULT_TIMEOUT_S as DEFAULT_TIMEOUT_S
 from rayraft.client.process.provider import ClientProvider as ClientProvider
@@ -353,6 +354,23 @@ def supports_query(handle: Handle, name: str) -> bool:
     return name in handle._group.queries
 
 
+def add_methods(handle: Handle, is_command_by_name: Mapping[str, bool]) -> None:
+    """Let a handle call methods that its group has gained since the handle was made."""
+    handle._group = cast(Group, _UpgradedGroup(handle._group, is_command_by_name))
+
+
+class _UpgradedGroup:
+    """The metadata of a group, with further methods."""
+
+    def __init__(self, group: Group, is_command_by_name: Mapping[str, bool]) -> None:
+        self._group = group
+        self.commands = group.commands | {name for name, is_command in is_command_by_name.items() if is_command}
+        self.queries = group.queries | (is_command_by_name.keys() - self.commands)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._group, name)
+
+
 def timeout_of(handle: Handle) -> float:
     """Return the timeout of each call, in seconds."""
     return handle._timeout_s
@@ -397,6 +415,11 @@ def client_of(handle: Handle | Batch, timeout_s: float | None = None) -> Client:
         timeout_s = handle._timeout_s
     client, _ = handle._access.client(timeout_s)
     return client
+
+
+def other_python_of(handle: Handle) -> OtherPython | None:
+    """Return the Python version of the group's cluster, or None if it is the same as this process's."""
+    return client_of(handle).other_python
 
 
 def waits_for_archive(handle: Handle) -> bool:

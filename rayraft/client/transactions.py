@@ -119,9 +119,8 @@ class transaction(Generic[Arguments, Value]):
 def _check_store(kv: object) -> None:
     if not isinstance(kv, Handle) or not supports(kv, "commit"):
         raise BadCall(
-            f"a transaction takes a rayraft.KeyValue handle as its first argument, not {kv!r}. If the group was "
-            "created by an older version, call kv.cluster.upgrade(rayraft.KeyValue) and then "
-            "rayraft.connect(...) again"
+            f"a transaction takes a rayraft.KeyValue handle as its first argument, not {kv!r}. If an older version "
+            "created the group, upgrade it with `rayraft restart NAME`, and connect again"
         )
     if key_of(kv) is not None:
         raise BadCall(

@@ -7,11 +7,12 @@ import logging
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
-from rayraft.client.handle import Handle, supports
+from rayraft.client.handle import Handle
 from rayraft.client.interception import recorded
 from rayraft.client.process.uptime import uptime
 from rayraft.client.waiting import LazyCall, WaitGenerator, current_task_or_thread, sync_and_async, wait, wait_async
 from rayraft.client.watches.watch import Watch, watch
+from rayraft.coordination.coordinator_check import check_coordinator
 from rayraft.coordination.held import Holding, HoldingRequest, format_fence
 from rayraft.coordination.mailbox import Mailbox, request, run_in_background
 from rayraft.coordination.payloads import seal_payload
@@ -118,12 +119,12 @@ class _LockBase(Primitive):
 
         recorder = current_recorder()
         if recorder is not None:
-            wish = self._size, amount, self._ttl, value
+            arguments = self._size, amount, self._ttl, value
             asked = HoldingRequest(
                 self._coordinator,
                 "acquire",
                 self._place,
-                lambda wait: (wait, *wish),
+                lambda wait: (wait, *arguments),
                 timeout,
                 self._ttl,
                 size=self._size,
@@ -278,13 +279,7 @@ class Semaphore(_LockBase):
         granted until enough have been released. A request for more permits than the new size is skipped until the
         semaphore grows again.
         """
-        if not supports(self._coordinator, "resize"):
-            raise BadCall(
-                f"{self._coordinator.name!r} runs code from an earlier version of rayraft: call "
-                "cluster.upgrade(rayraft.Coordinator), then rayraft.connect(...) to get a handle that supports "
-                "resize()"
-            )
-        yield LazyCall(self._coordinator.resize, self._place, _check_permits(value))
+        yield LazyCall(check_coordinator(self._coordinator).resize, self._place, _check_permits(value))
         self._size = value
 
 
@@ -319,7 +314,7 @@ class Election(_LockBase):
 
         ``value``, such as an address, is published to other processes through `leader`.
         """
-        return (yield from self._acquire(timeout, value=seal_payload(self._coordinator, "lead", value)))
+        return (yield from self._acquire(timeout, value=seal_payload("lead", value)))
 
     def withdraw(self) -> None:
         """Withdraw from the election and resign the leadership.

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from rayraft.client.client import CLOSED_MESSAGE, Client, KeepAlive, wait_for_pending_commands
 from rayraft.client.durability import QUORUM
-from rayraft.client.handle import Handle, group_of, provider_of, supports, timeout_of, waits_for_archive
+from rayraft.client.handle import Handle, group_of, provider_of, timeout_of, waits_for_archive
 from rayraft.client.other_python import decode_event
 from rayraft.client.process.identity import this_process
 from rayraft.client.process.process_exit import ExitStage, call_at_exit, run_with_timeout
@@ -31,11 +31,11 @@ from rayraft.client.waiting import (
     WaitableFuture,
     WaitGenerator,
 )
+from rayraft.coordination.coordinator_check import check_coordinator
 from rayraft.coordination.lease import ProcessLease
 from rayraft.errors import (
     ArchiveFenced,
     ArchiveUnavailable,
-    BadCall,
     ClientClosed,
     CommandTimeout,
     LockLost,
@@ -144,8 +144,6 @@ class Mailbox:
 
     def __init__(self, coordinator: Handle) -> None:
         """Create the mailbox. It receives no events until `connect` is called."""
-        if not supports(coordinator, "acquire"):
-            raise BadCall(not_a_coordinator_message(coordinator))
         self.coordinator = coordinator
         self._group_key = coordinator.name, getattr(group_of(coordinator), "address", None)
         self._timeout_s = timeout_of(coordinator)
@@ -177,9 +175,9 @@ class Mailbox:
     def for_handle(cls, handle: Handle, timeout_s: float | None = None) -> Mailbox:
         """Return the mailbox for the group of ``handle``.
 
-        Raise BadCall if the group is not a coordinator, or ClientClosed if the handle is closed.
+        Raise the errors of `check_coordinator`, or ClientClosed if the handle is closed.
         """
-        access = provider_of(check_handle(handle))
+        access = provider_of(check_coordinator(handle))
         mailbox: Mailbox | None = access.mailbox
         if mailbox is None or mailbox.is_inherited:
             made = cls(handle)
@@ -453,7 +451,7 @@ class Mailbox:
 
     def abandon_ticket(self, ticket: str) -> None:
         """Leave the wait queue. Anything granted in the meantime is returned as if it had never been taken."""
-        self.post_command("put_back" if supports(self.coordinator, "put_back") else "leave", ticket)
+        self.post_command("put_back", ticket)
 
     def release_later(self, ticket: str) -> None:
         """Release a lock, job or run in the background. Safe to call from the garbage collector."""
@@ -538,21 +536,6 @@ def release_holdings_at_exit() -> None:
     call_at_exit(ExitStage.RELEASE_HOLDINGS, release)
 
 
-def check_handle(handle: Handle) -> Handle:
-    """Return the handle. Raise BadCall if it is not a handle to a single group."""
-    if handle.__class__ is not Handle:
-        raise BadCall(not_a_coordinator_message(handle))
-    return handle
-
-
-def not_a_coordinator_message(value: object) -> str:
-    """Return the error message for a value that is not a coordinator's handle."""
-    return (
-        f"the first argument must be the handle of a rayraft.Coordinator, not {value!r}: start one for all your locks "
-        'and queues with rayraft.start(rayraft.Coordinator, name="coord", data_dir=...)'
-    )
-
-
 def request_many(
     coordinator: Handle, command: str, count: int, *args: Any, make: Callable[[str, Any], Any], suffix: str = ""
 ) -> list[Any]:
@@ -594,7 +577,7 @@ def request(
     grant cannot be undone, so it counts even if it arrives late. Exceptions from the command propagate.
     ``max_queued_s`` ends the wait in the queue sooner, without shortening the wait for any reply.
     """
-    limits = Timeouts(timeout_s, timeout_of(check_handle(coordinator)))
+    limits = Timeouts(timeout_s, timeout_of(check_coordinator(coordinator)))
     mailbox = Mailbox.for_handle(coordinator, limits.reply_seconds_left)
     if not mailbox.is_ready:
         try:

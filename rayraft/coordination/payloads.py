@@ -8,9 +8,10 @@ from dataclasses import dataclass, field
 from itertools import product
 from typing import Any
 
-from rayraft.client.handle import Handle, client_of, supports, supports_query
+from rayraft.client.handle import Handle, client_of
 from rayraft.client.other_python import COMMAND_RESULT
 from rayraft.client.waiting import LazyCall, WaitGenerator
+from rayraft.coordination.coordinator_check import check_coordinator
 from rayraft.errors import Unreadable
 from rayraft.machine.calls import unwrap_result
 from rayraft.machine.code.former_names import former_names
@@ -32,17 +33,13 @@ class UnreadableValue:
         return f"<unreadable: {self.reason}>" if self.key is None else f"unreadable-{digest_of(self.key).hex()[:16]}"
 
 
-def seal_payload(coordinator: Handle, method: str, value: Any) -> Any:
+def seal_payload(method: str, value: Any) -> Any:
     """Return a value in the form that nodes store without its class. The reply that contains it unseals it."""
-    if not supports(coordinator, "open_pool"):  # its nodes may predate sealed values
-        return value
     return seal_argument(method, 0, value, {0: False})
 
 
-def seal_ids(coordinator: Handle, method: str, place: str, ids: Iterable[Any]) -> list[Any]:
+def seal_ids(method: str, place: str, ids: Iterable[Any]) -> list[Any]:
     """Return job IDs or parts in the form that the coordinator compares without their classes."""
-    if not supports_query(coordinator, "sealed_failures"):
-        return [*ids]
 
     def seal(each: Any) -> Any:
         if type(each) is UnreadableValue:
@@ -51,7 +48,7 @@ def seal_ids(coordinator: Handle, method: str, place: str, ids: Iterable[Any]) -
         key = part_key(each, lambda kind: classes.setdefault(kind, class_name(kind)))
         if key is each or not place.startswith("progress/"):
             return key
-        return SEALED_PART, key, seal_payload(coordinator, method, each), *_former_keys(each, [*classes])
+        return SEALED_PART, key, seal_payload(method, each), *_former_keys(each, [*classes])
 
     return [seal(each) for each in ids]
 
@@ -74,10 +71,7 @@ def list_failures(
     coordinator: Handle, prefix: str, limit: int, *, values: bool = True
 ) -> WaitGenerator[dict[str, list[list[Any]]]]:
     """Return `Coordinator.failed`, with an `UnreadableValue` for each value that cannot be unpickled."""
-    if not supports_query(coordinator, "sealed_failures"):
-        omits_values = not values and supports(coordinator, "delete_run")
-        return dict((yield LazyCall(coordinator.failed, prefix, limit, *([False] if omits_values else []))))
-    listing = yield LazyCall(coordinator.sealed_failures, prefix, limit, values)
+    listing = yield LazyCall(check_coordinator(coordinator).sealed_failures, prefix, limit, values)
     return {
         place: [[_decode(coordinator, id, key), _decode(coordinator, value), *rest] for key, id, value, *rest in rows]
         for place, rows in listing.items()
@@ -86,9 +80,7 @@ def list_failures(
 
 def read_overview(coordinator: Handle) -> dict[str, dict[str, Any]]:
     """Return `Coordinator.overview`, with an `UnreadableValue` for each leader's value that cannot be unpickled."""
-    if not supports_query(coordinator, "sealed_overview"):
-        return coordinator.overview()  # type: ignore[no-any-return]
-    overview: dict[str, dict[str, Any]] = coordinator.sealed_overview()
+    overview: dict[str, dict[str, Any]] = check_coordinator(coordinator).sealed_overview()
     for summary in overview.values():
         for holder in summary.get("holding", ()):
             holder["value"] = _decode(coordinator, holder["value"])

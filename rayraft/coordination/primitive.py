@@ -6,7 +6,8 @@ from typing import Any, ClassVar
 
 from rayraft.client.handle import Handle, key_of, provider_of, timeout_of
 from rayraft.client.waiting import LazyCall, Timeouts, WaitGenerator
-from rayraft.errors import BadCall, BadConfiguration
+from rayraft.coordination.coordinator_check import check_coordinator
+from rayraft.errors import BadCall
 from rayraft.util.parameters import DELAY, LEASE_TTL, WAIT_LIMIT, Duration
 
 
@@ -29,7 +30,8 @@ class Primitive:
 
     def _flushed_handle(self) -> WaitGenerator[Handle]:
         """Wait until this process's posted commands are applied, and return the handle to use for reads."""
-        group, limits = self._coordinator, Timeouts(None, timeout_of(self._coordinator))
+        group = check_coordinator(self._coordinator)
+        limits = Timeouts(None, timeout_of(group))
         if (mailbox := provider_of(group).mailbox) is not None and (yield from mailbox.flush(group)):
             group = group.options(timeout=limits.reply_seconds_left)
         return group
@@ -42,15 +44,6 @@ class Primitive:
     def __repr__(self) -> str:
         group = getattr(self._coordinator, "name", self._coordinator)  # it is validated only at the first call
         return f"<rayraft {type(self).__name__} {self.name!r} of {group!r}>"
-
-
-def unsupported_error(coordinator: Handle, feature: str) -> BadConfiguration:
-    """Return the error for a feature that the group's version of the coordinator lacks."""
-    name = coordinator.name
-    return BadConfiguration(
-        f"the group {name!r} runs an earlier version of rayraft.Coordinator that does not support {feature}: call "
-        f"handle.cluster.upgrade(rayraft.Coordinator), then rayraft.connect({name!r}) to get a new handle"
-    )
 
 
 def check_timeout(timeout: Duration | None) -> float | None:

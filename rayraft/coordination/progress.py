@@ -12,6 +12,7 @@ from msgspec import msgpack
 from rayraft.client.handle import Handle
 from rayraft.client.interception import recorded
 from rayraft.client.waiting import LazyCall, WaitGenerator, sync_and_async, wait
+from rayraft.coordination.coordinator_check import check_coordinator
 from rayraft.coordination.payloads import list_failures
 from rayraft.coordination.tasks import Task, TaskSource
 from rayraft.coordination.workflow_scope import is_next_step_recorded
@@ -110,23 +111,24 @@ class Progress(TaskSource[Part]):
     @sync_and_async
     def plan(self, items: Iterable[Hashable] = ()) -> WaitGenerator[None]:
         """Add parts, starting with those passed to the constructor. A loop calls this when it starts."""
+        check_coordinator(self._coordinator)
         if self._new is not None:
-            list_args: tuple[Any, ...] = (self._items, len(self._new)) if self.knows_failures else ()
             for start in range(0, max(1, len(self._new)), ADD_PARTS_BATCH_SIZE):
                 yield LazyCall(
                     self._coordinator.plan,
                     self._place,
                     self._sealed("plan", self._new[start : start + ADD_PARTS_BATCH_SIZE]),
-                    *list_args,
+                    self._items,
+                    len(self._new),
                 )
             self._new = None
         added = self._sealed("plan", items)
-        list_args = (self._items,) if self.knows_failures and self._items else ()
+        list_args = (self._items,) if self._items else ()
         for start in range(0, len(added), ADD_PARTS_BATCH_SIZE):
             yield LazyCall(self._coordinator.plan, self._place, added[start : start + ADD_PARTS_BATCH_SIZE], *list_args)
 
     def _take_command_arguments(self, wait: bool, *finished: str) -> tuple[Any, ...]:
-        return self._ttl, [*finished], *((wait, self._attempts, self._items) if self.knows_failures else ())
+        return self._ttl, [*finished], wait, self._attempts, self._items
 
     def _prepare(self) -> WaitGenerator[None]:
         if self._new is not None:
@@ -134,7 +136,7 @@ class Progress(TaskSource[Part]):
 
     def _next_for_iteration(self) -> WaitGenerator[Part | None]:
         part = yield from self._next_task(None)
-        if part is None and self.knows_failures:
+        if part is None:
             failures = yield from list_failures(self._coordinator, self._place, 4)
             if failed_keys := [repr(each[0]) for each in failures.get(self._place, ())]:
                 names = ", ".join([*failed_keys[:3], "others"][: len(failed_keys)])
@@ -156,9 +158,8 @@ class Progress(TaskSource[Part]):
         """Return the number of parts that are ``todo``, ``doing``, ``done`` and, if any, permanently ``failed``."""
         if self._new is not None:
             yield from self.plan.generator()
-        summary = yield from self._summary()
-        if self.knows_failures:  # Such a coordinator also tracks item lists, and only this object's list counts.
-            summary = yield LazyCall(self._coordinator.counts, self._place, self._items)
+        group = yield from self._flushed_handle()
+        summary = yield LazyCall(group.counts, self._place, self._items)  # only this object's list of items counts
         counts = {state: summary.get(state, 0) for state in ("todo", "doing", "done")}
         return {**counts, "failed": summary["failed"]} if "failed" in summary else counts
 
@@ -166,8 +167,8 @@ class Progress(TaskSource[Part]):
     @sync_and_async
     def retry(self, *ids: Any) -> WaitGenerator[int]:
         """Redo the given parts, even if they are done, or by default all failed parts. Return how many."""
-        self._require_failure_tracking("retry()")
-        return (yield LazyCall(self._coordinator.retry, self._place, self._sealed("retry", ids), self._items))  # type: ignore[no-any-return]
+        group = check_coordinator(self._coordinator)
+        return (yield LazyCall(group.retry, self._place, self._sealed("retry", ids), self._items))  # type: ignore[no-any-return]
 
     @recorded()
     @sync_and_async

@@ -136,7 +136,6 @@ class Queue(TaskSource[Job]):
         limit = check_timeout(timeout) if block else 0
         extra_args: tuple[Any, ...] = ()
         if ids is not None or delay:
-            self._require_failure_tracking("ids and delays")
             _check_ids(items, ids)
             check_delay(delay := to_seconds(delay))
             extra_args = ids or (), delay
@@ -145,7 +144,7 @@ class Queue(TaskSource[Job]):
             "put",
             self._place,
             limit,
-            [seal_payload(self._coordinator, "put", item) for item in items],
+            [seal_payload("put", item) for item in items],
             limit != 0,
             max(0, self.maxsize),
             *extra_args,
@@ -159,7 +158,7 @@ class Queue(TaskSource[Job]):
         self.put(item, block=False)
 
     def _take_command_arguments(self, wait: bool, *finished: str) -> tuple[Any, ...]:
-        return wait, True, self._ttl, [*finished], *((self._attempts or 0,) if self.knows_failures else ())
+        return wait, True, self._ttl, [*finished], self._attempts or 0
 
     @sync_and_async
     @normalize_arguments

@@ -12,16 +12,17 @@ from collections.abc import AsyncIterator, Iterable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 
-from rayraft.client.handle import Handle, client_of, supports
+from rayraft.client.handle import Handle, client_of
 from rayraft.client.interception import recorded
 from rayraft.client.other_python import COMMAND_RESULT
 from rayraft.client.process.process_exit import ExitStage, call_at_exit, run_with_timeout
 from rayraft.client.process.uptime import uptime
 from rayraft.client.waiting import LazyCall, WaitGenerator, sync_and_async, wait, wait_async
+from rayraft.coordination.coordinator_check import check_coordinator
 from rayraft.coordination.held import Holding, HoldingRequest
 from rayraft.coordination.mailbox import Mailbox, request, run_in_background
 from rayraft.coordination.payloads import list_failures, seal_ids, warn_of_unreadable_job
-from rayraft.coordination.primitive import Primitive, check_ttl, unsupported_error
+from rayraft.coordination.primitive import Primitive, check_ttl
 from rayraft.coordination.workflow_scope import current_recorder
 from rayraft.errors import BadCall, LockLost, RayraftError, Unreadable
 from rayraft.formats.api_names import task_attribute_by_old_name
@@ -78,7 +79,7 @@ class Task(Holding):
 
     def requeue(self) -> None:
         """Move the task to the back of the queue for another worker. This does not count as a failure."""
-        self._end("decline" if supports(self._mailbox.coordinator, "decline") else "leave")
+        self._end("decline")
 
     if not TYPE_CHECKING:  # which must still report unknown attributes
         __getattr__ = task_attribute_by_old_name
@@ -94,7 +95,7 @@ class Task(Holding):
 
     def _fail(self, error: BaseException) -> None:
         """Release the task and report the failure. Interruptions such as Ctrl-C do not count as failures."""
-        if isinstance(error, Exception) and self._source.knows_failures:
+        if isinstance(error, Exception):
             self._end("fail", "".join(traceback.format_exception(error))[-MAX_ERROR:])
         else:
             self._end("leave")
@@ -231,7 +232,7 @@ class TaskSource(Primitive, Generic[TaskT]):
     def _counts_as_failure(self, error: Unreadable) -> bool:
         """Return whether an unreadable task fails. Bytecode of the cluster's Python version is not the task's fault."""
         other = client_of(self._coordinator).other_python
-        return self.knows_failures and (other is None or str(other) not in str(error))
+        return other is None or str(other) not in str(error)
 
     def _fail_unreadable(self, ticket: str, error: Unreadable) -> None:
         if self._counts_as_failure(error):
@@ -270,7 +271,7 @@ class TaskSource(Primitive, Generic[TaskT]):
 
     def finish_and_go_on(self, ticket: str, worker: int = 0) -> WaitGenerator[None]:
         """Like `finish`, but also prefetch the next task if the thread ``worker`` is likely to request it at once."""
-        if not (self._should_prefetch and self.knows_failures):
+        if not self._should_prefetch:
             yield from self.finish(ticket)
             return
         mailbox, requested_at = Mailbox.for_handle(self._coordinator), uptime()
@@ -309,7 +310,7 @@ class TaskSource(Primitive, Generic[TaskT]):
                 "its done() or skip it inside its `with` block. To leave it to another worker, call its requeue()",
                 self.name,
             )
-        mailbox.post_command("decline" if supports(self._coordinator, "decline") else "leave", ticket)
+        mailbox.post_command("decline", ticket)
 
     # --- prefetched tasks ---------------------------------------------------------------------------------------------
 
@@ -362,23 +363,13 @@ class TaskSource(Primitive, Generic[TaskT]):
 
     # --- failed tasks -------------------------------------------------------------------------------------------------
 
-    @property
-    def knows_failures(self) -> bool:
-        """Whether the group tracks failures. Earlier versions of the coordinator do not."""
-        return supports(self._coordinator, "retry")
-
     def _sealed(self, method: str, ids: Iterable[Any]) -> list[Any]:
-        return seal_ids(self._coordinator, method, self._place, ids)
-
-    def _require_failure_tracking(self, feature: str) -> None:
-        if not self.knows_failures:
-            raise unsupported_error(self._coordinator, feature)
+        return seal_ids(method, self._place, ids)
 
     @recorded(query=True)
     @sync_and_async
     def failed(self) -> WaitGenerator[list[Failure]]:
         """Return the dead-lettered tasks, followed by those that are waiting out a backoff."""
-        self._require_failure_tracking("failed()")
         yield from self._summary()
         failures = yield from list_failures(self._coordinator, self._place, sys.maxsize)
         return [Failure(*each) for each in failures.get(self._place, ())]
@@ -387,8 +378,7 @@ class TaskSource(Primitive, Generic[TaskT]):
     @sync_and_async
     def retry(self, *ids: Any) -> WaitGenerator[int]:
         """Retry the tasks with these IDs now, or by default all failed tasks. Return how many were found."""
-        self._require_failure_tracking("retry()")
-        return (yield LazyCall(self._coordinator.retry, self._place, self._sealed("retry", ids)))  # type: ignore[no-any-return]
+        return (yield LazyCall(check_coordinator(self._coordinator).retry, self._place, self._sealed("retry", ids)))  # type: ignore[no-any-return]
 
     @recorded()
     @sync_and_async
@@ -397,9 +387,8 @@ class TaskSource(Primitive, Generic[TaskT]):
 
         A worker that currently holds one of them is notified through the task's ``lost`` event.
         """
-        self._require_failure_tracking("cancel()")
         self.give_back_brought()
-        return (yield LazyCall(self._coordinator.drop, self._place, self._sealed("cancel", ids)))  # type: ignore[no-any-return]
+        return (yield LazyCall(check_coordinator(self._coordinator).drop, self._place, self._sealed("cancel", ids)))  # type: ignore[no-any-return]
 
 
 def _return_prefetched(event: str) -> None:

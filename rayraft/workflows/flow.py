@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import PurePath
 from typing import Any, Final, NoReturn
 
-from rayraft.client.handle import Handle, is_same_group, supports, timeout_of, waits_for_archive
+from rayraft.client.handle import Handle, is_same_group, other_python_of, timeout_of, waits_for_archive
 from rayraft.client.hints import reject_await
 from rayraft.client.results import unlogged
 from rayraft.client.waiting import (
@@ -31,9 +31,8 @@ from rayraft.client.waiting import (
     wait_async,
 )
 from rayraft.client.waiting import wait as take_steps
-from rayraft.coordination.features import features_of, other_python_of, require_lifecycle
-from rayraft.coordination.mailbox import check_handle, not_a_coordinator_message
-from rayraft.coordination.primitive import Primitive, check_delay, check_timeout, unsupported_error
+from rayraft.coordination.coordinator_check import check_coordinator
+from rayraft.coordination.primitive import Primitive, check_delay, check_timeout
 from rayraft.errors import BadCall, FlowStopped, FlowTimeout, LockLost, RayraftError
 from rayraft.machine.coordination.flows import DEATHS
 from rayraft.machine.coordination.holdings import FINISHED, HOLDING, removals
@@ -79,7 +78,7 @@ from rayraft.workflows.engine.worker import ContinueAsNew, acquire_run, execute_
 from rayraft.workflows.outcomes import Outcome, check_size, remove_files, spilled_files, with_remote_traceback
 from rayraft.workflows.paused_runs import resume_paused
 from rayraft.workflows.removed_jobs import report_removed_jobs, warn_of_removed_jobs
-from rayraft.workflows.run_calls import run_calls
+from rayraft.workflows.run_calls import RunCalls
 from rayraft.workflows.values.call_identity import NO_RECEIVER, WITH_ENUM_NAMES, Receiver, call_hash, stable_content
 from rayraft.workflows.values.classes import Classes
 from rayraft.workflows.values.code import (
@@ -164,11 +163,7 @@ class Flow(Primitive):
             args: Positional arguments for the function.
             kwargs: Keyword arguments for the function.
         """
-        if not features_of(check_handle(coordinator)).runs:
-            if supports(coordinator, "acquire"):
-                raise unsupported_error(coordinator, "runs")
-            raise BadCall(not_a_coordinator_message(coordinator))
-        super().__init__(coordinator, name)
+        super().__init__(check_coordinator(coordinator), name)
         if function is not None and (not callable(function) or inspect.isgeneratorfunction(function)):
             raise BadCall(f"a workflow must be a function that returns its result, not {function!r}")
         self._function: Call | None = None if function is None else (function, args, kwargs)
@@ -188,9 +183,7 @@ class Flow(Primitive):
         """
         other = copy.copy(self)
         if timeout is not None:
-            limit = RUN_TIMEOUT.check("the timeout of a run", timeout)
-            require_lifecycle(self._coordinator, "run timeouts")
-            other._timeout = limit
+            other._timeout = RUN_TIMEOUT.check("the timeout of a run", timeout)
         other._is_detached = self._is_detached if detached is None else bool(detached)
         return other
 
@@ -228,7 +221,7 @@ class Flow(Primitive):
     def _only_waits(self) -> bool:
         """Whether `result` would neither execute the run nor record a history entry."""
         is_in_workflow = isinstance(CURRENT_WORKFLOW_SCOPE.get(), Branch)
-        return self._is_started and not is_in_workflow and features_of(self._coordinator).lifecycle
+        return self._is_started and not is_in_workflow
 
     @staticmethod
     def _results(runs: list[Flow]) -> list[Any]:
@@ -341,7 +334,7 @@ class Flow(Primitive):
         return outcome
 
     def _outcome(self, *, must_exist: bool = True) -> WaitGenerator[Outcome | None]:
-        record = yield from run_calls(self._coordinator).outcome(self.name)
+        record = yield from RunCalls(self._coordinator).outcome(self.name)
         if record is None and must_exist:
             problem = "has been deleted" if self._is_started else "does not exist"
             raise BadCall(
@@ -392,7 +385,8 @@ class Flow(Primitive):
     def _start(
         self, code: PackedCode, signature: bytes, delay: float, parent: ParentCall | None
     ) -> WaitGenerator[None]:
-        group, modules = self._coordinator, code.modules.digest if features_of(self._coordinator).lifecycle else ""
+        group = check_coordinator(self._coordinator)
+        modules = code.modules.digest
         host = backend_for(group)
         ensure_workers = SyncOrAsync(lambda: host.ensure_workers(group, modules))
         pools = _worker_pools_by_handle.setdefault(group, {})
@@ -459,13 +453,13 @@ class Flow(Primitive):
         keep: bool,
     ) -> WaitGenerator[Any]:
         """Call ``send(code, submission)`` until the coordinator accepts it. Omit the code if arguments conflict."""
-        group, data = self._coordinator, code.data
+        data = code.data
         submitter = parent.run.ticket if parent is not None and parent.shares_group(self._coordinator) else ""
         is_cleanup = parent is not None and parent.is_cleanup
         submission = Submission(
             signature, False, self._timeout, submitter, self._is_detached, code.modules.digest, is_cleanup=is_cleanup
         )
-        response = UNSIGNED if data and not features_of(group).lifecycle else None
+        response = None
         older_hashes = self._older_hashes(signature)
         while True:
             if response == NO_MODULES:
@@ -479,7 +473,7 @@ class Flow(Primitive):
             elif response is not None:
                 yield from self._report_conflict(parent)
                 data = b""
-            response = yield from send(data, *run_calls(group).submission_arguments(submission))
+            response = yield from send(data, [*submission])
             if response == STALE and parent is not None:
                 parent.run.lose()
                 raise parent.run.stop_execution()
@@ -546,10 +540,10 @@ class Flow(Primitive):
             if not (yield LazyCall(self._coordinator.send_to_run, self.name, portable)):
                 raise rejection
 
-        group = self._coordinator
-        if self.name.startswith(RUN_PREFIX) and features_of(group).schedules:
+        group = check_coordinator(self._coordinator)
+        if self.name.startswith(RUN_PREFIX):
             log.warning("the message to %r is discarded, because a schedule reads none: send it to a run", self.name)
-        if isinstance(scope, Branch) and is_same_group(scope.run.coordinator, group) and features_of(group).lifecycle:
+        if isinstance(scope, Branch) and is_same_group(scope.run.coordinator, group):
             yield from send_from_run(scope, self, data, rejection)
         else:
             yield from perform_recorded_operation(self, "send", sending)
@@ -558,7 +552,7 @@ class Flow(Primitive):
     def _restore_workers(self) -> WaitGenerator[None]:
         """Ensure that a waiting run gets a worker. Without a supervisor, nothing else restarts killed actors."""
         group = self._coordinator
-        if features_of(group).pools and not isinstance(CURRENT_WORKFLOW_SCOPE.get(), Branch):
+        if not isinstance(CURRENT_WORKFLOW_SCOPE.get(), Branch):
             with suppress(Exception):  # the caller must not repeat a command that has taken effect
                 if (yield LazyCall(group.lacks_workers, self.name)):
                     yield run_in_thread(partial(backend_for(group).restore_workers, group)).with_timeout(
@@ -601,7 +595,7 @@ class Flow(Primitive):
         return (yield from perform_recorded_operation(self, "terminate", partial(self._cancel, cleanup=False)))  # type: ignore[no-any-return]
 
     def _cancel(self, *, cleanup: bool) -> WaitGenerator[bool]:
-        cancelled = yield from run_calls(self._coordinator).cancel(self.name, cleanup)
+        cancelled = yield from RunCalls(self._coordinator).cancel(self.name, cleanup)
         yield from self._restore_workers()
         if cancelled:
             yield from report_removed_jobs(self._coordinator, self.name)
@@ -642,7 +636,7 @@ class Flow(Primitive):
             raise BadCall(
                 f"the run {self.name!r} has no step {step}: `rayraft flows steps` lists its {status['steps']} steps"
             )
-        rewound = yield from run_calls(group).rewind(self.name, keep_count)
+        rewound = yield from RunCalls(group).rewind(self.name, keep_count)
         if rewound and (messages := sum(key.startswith(MAIL) for key, _ in history[keep_count:])):
             log.warning(
                 "rewinding %r discarded %d message(s) that it had received: send them again", self.name, messages
@@ -675,7 +669,7 @@ class Flow(Primitive):
         history = dict((yield from self._history()))
         files = spilled_files(entry[3] for entry in history.values())
         status = yield from self._status()
-        response = yield from run_calls(self._coordinator).delete(self.name, caller)
+        response = yield from RunCalls(self._coordinator).delete(self.name, caller)
         if response is True:
             warn_of_deleted_work(self.name, status)
             warn_of_removed_jobs(self.name, removals(history), is_deleted=True)
@@ -686,10 +680,6 @@ class Flow(Primitive):
             )
         remove_files(files if response is True else ())
         return response is True
-
-    def _has_stored_code(self) -> bool:
-        """Return whether the run's stored code is the code that this object submitted."""
-        return self._code is not None and self._coordinator.run(self.name, sys.maxsize)[0] == self._code[0].data
 
     def _history(self) -> WaitGenerator[list[tuple[str, Step]]]:
         history: list[tuple[str, Step]] = []
@@ -791,7 +781,6 @@ def continue_as_new(*args: Any, **kwargs: Any) -> NoReturn:
     if not isinstance(scope, Branch):
         raise BadCall("rayraft.continue_as_new() must be called in the function of a rayraft.Flow, outside its steps")
     run = scope.run
-    require_lifecycle(run.coordinator, "continue_as_new")
     try:
         data = run.classes.dumps((args, kwargs), portable=True)
     except Exception as error:

@@ -6,10 +6,8 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Any, Final
 
-from rayraft.client.handle import Handle
+from rayraft.client.handle import Handle, other_python_of
 from rayraft.client.waiting import wait
-from rayraft.coordination.features import features_of, other_python_of, require_lifecycle
-from rayraft.coordination.primitive import unsupported_error
 from rayraft.errors import BadCall
 from rayraft.formats.api_names import CURRENT_RUN_STATE_NAMES
 from rayraft.machine.coordination.holdings import removals
@@ -23,7 +21,7 @@ from rayraft.workflows.flow import Flow, warn_of_deleted_work
 from rayraft.workflows.outcomes import remove_files, spilled_files
 from rayraft.workflows.paused_runs import resume_paused
 from rayraft.workflows.removed_jobs import warn_of_removed_jobs
-from rayraft.workflows.run_calls import run_calls
+from rayraft.workflows.run_calls import RunCalls
 from rayraft.workflows.run_upgrade import RunUpgrade
 
 PAGE_SIZE = 1000  # runs per query
@@ -69,12 +67,12 @@ class Flows:
         if limit is not None and (type(limit) is not int or limit < 0):
             raise BadCall(f"limit must be a non-negative integer, or None for all runs, not {limit!r}")
         states, page_size = _check_states(state, STATES), min(PAGE_SIZE, limit or PAGE_SIZE)
-        runs = run_calls(self._coordinator).statuses(prefix, states, after, page_size)
+        runs = RunCalls(self._coordinator).statuses(prefix, states, after, page_size)
         return ((name, describe_pause(status)) for name, status in islice(runs, limit))
 
     def counts(self, prefix: str = "") -> dict[str, int]:
         """Return the number of runs in each state, counting those whose names start with ``prefix``."""
-        return run_calls(self._coordinator).counts(prefix)
+        return RunCalls(self._coordinator).counts(prefix)
 
     def resume(self, prefix: str = "") -> int:
         """Resume the paused runs whose names start with ``prefix``, and their children. Return how many there were.
@@ -104,8 +102,6 @@ class Flows:
         if function is None or not isinstance(prefix, str):
             raise BadCall(f"upgrade() takes a workflow function and a string prefix, not {function!r} and {prefix!r}")
         Flow(group := self._coordinator, "any", function)
-        if not features_of(group).ownership:
-            raise unsupported_error(group, "upgrading runs")
         if (other := other_python_of(group)) is not None:
             raise BadCall(f"upgrade() has to load the bytecode of the runs, but {other}: call it on the cluster")
         runs = self.list(prefix, state=[state for state in STATES if state != DONE])
@@ -122,7 +118,6 @@ class Flows:
             older_than: Delete only runs that finished at least this many seconds ago.
         """
         group, age = self._coordinator, logged_duration(0).check("older_than", older_than)
-        require_lifecycle(group, "bulk deletion of runs")
         before, count = backend_for(group).now() - age, 0
         states, is_final = _check_states(state, FINISHED_STATES) or FINISHED_STATES, False
         while not is_final:  # deleting a parent frees its children
@@ -144,17 +139,16 @@ class Flows:
         separate = {name: run for name, run in statuses.items() if run["steps"] or run.get("unread_messages")}
         for name, status in separate.items():
             history = dict(wait(Flow(group, name)._history()))
-            count += (forgotten := run_calls(group).delete_many([name], state, current_run_name()))
+            count += (forgotten := RunCalls(group).delete_many([name], state, current_run_name()))
             if forgotten:
                 warn_of_deleted_work(name, status)
                 warn_of_removed_jobs(name, removals(history), is_deleted=True)
                 remove_files(spilled_files(entry[3] for entry in history.values()))
         names = [name for name in statuses if name not in separate]
-        return count + (run_calls(group).delete_many(names, state, current_run_name()) if names else 0)
+        return count + (RunCalls(group).delete_many(names, state, current_run_name()) if names else 0)
 
     def set_retention(self, period: Duration | None) -> None:
         """Delete each run automatically ``period`` seconds after it finishes. None, the default, keeps all runs."""
-        require_lifecycle(self._coordinator, "run retention")
         self._coordinator.retain_runs(
             None if period is None else logged_duration(1).check("the retention period", period)
         )

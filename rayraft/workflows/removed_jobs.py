@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping
 
-from rayraft.client.handle import Handle, supports_query
+from rayraft.client.handle import Handle
 from rayraft.client.waiting import LazyCall, WaitGenerator
 from rayraft.errors import RayraftError
 
@@ -28,8 +28,6 @@ def warn_of_removed_jobs(name: str, counts: Mapping[str, int], *, is_deleted: bo
 
 def report_removed_jobs(coordinator: Handle, name: str) -> WaitGenerator[None]:
     """Warn the process that has cancelled a run and its descendants, because it may not see their workers' logs."""
-    if not supports_query(coordinator, "removed_jobs"):
-        return
     try:
         for run, counts in (yield LazyCall(coordinator.removed_jobs, name)).items():
             warn_of_removed_jobs(run, counts)

@@ -20,7 +20,6 @@ from rayraft.machine.coordination.workflows import Submission
 from rayraft.workflows.engine.runtime import backend_for
 from rayraft.workflows.flow import hash_run_arguments
 from rayraft.workflows.outcomes import check_size
-from rayraft.workflows.run_calls import run_calls
 from rayraft.workflows.values.code import PackedCode, flag_as_archived, is_flagged_as_archived, pack_code
 from rayraft.workflows.values.rebinding import CurrentFunction, PassedFunctions, Rebound
 
@@ -149,8 +148,8 @@ class RunUpgrade:
         if each.is_started and modules not in self._pools:
             self._pools[modules] = backend_for(group).ensure_workers(group, modules)
         pool = self._pools[modules] if each.is_started else SHARED_POOL
-        submission = run_calls(group).submission_arguments(Submission(each.signature, modules=modules, sources=sources))
-        return unlogged(group.replace_run_code.remote(each.name, each.expected, each.code.data, pool, *submission))
+        submission = [*Submission(each.signature, modules=modules, sources=sources)]
+        return unlogged(group.replace_run_code.remote(each.name, each.expected, each.code.data, pool, submission))
 
 
 def _listed(names: list[str]) -> str:

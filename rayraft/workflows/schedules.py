@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import secrets
 import sys
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -13,10 +12,10 @@ from datetime import datetime, timedelta
 from typing import Any, Final
 from zoneinfo import ZoneInfo
 
-from rayraft.client.handle import Handle
+from rayraft.client.handle import Handle, other_python_of
 from rayraft.client.interception import recorded
 from rayraft.client.waiting import LazyCall, SyncOrAsync, WaitGenerator, wait
-from rayraft.coordination.features import features_of, other_python_of, require_lifecycle
+from rayraft.coordination.coordinator_check import check_coordinator
 from rayraft.errors import BadCall
 from rayraft.machine.coordination.cron import Cron, Timetable, tick_name
 from rayraft.machine.coordination.pools import CLOSED
@@ -39,7 +38,6 @@ from rayraft.workflows.waits import receive
 log = logging.getLogger("rayraft")
 MISSED_TICK_POLICIES: Final = "latest", "skip", "all"
 OVERLAP_POLICIES: Final = "allow", "skip"
-UPDATE_ATTEMPTS, UPDATE_PAUSE_SECONDS = 20, 0.1  # how long an update waits for a `Scheduler` to be suspended
 UTC: Final = ZoneInfo("UTC")
 
 
@@ -149,7 +147,6 @@ class Schedule:
             kwargs: Keyword arguments for the function.
         """
         Flow(coordinator, name, function)
-        require_lifecycle(coordinator, "schedules")
         self.name, self._coordinator, self._cron = name, coordinator, cron
         self._call = None if function is None else (function, args, kwargs)
         self._run = Flow(coordinator, RUN_PREFIX + name)
@@ -195,15 +192,13 @@ class Schedule:
                 f"start() resumes the stopped schedule {self.name!r}. To keep it stopped, remove this call and repeat "
                 f"Flow(coordinator, {self._run.name!r}).cancel()"
             )
-        if features_of(self._coordinator).schedules:
-            wait(perform_recorded_operation(self._run, "start", lambda: self._set_timer(scheduler, status)))
-        else:
-            self._start_scheduler(scheduler, status["state"])
+        wait(perform_recorded_operation(self._run, "start", lambda: self._set_timer(scheduler, status)))
         return self
 
     def _set_timer(self, scheduler: Scheduler, status: dict[str, Any]) -> WaitGenerator[None]:
         """Create or update the schedule in one command."""
-        group, host = self._coordinator, backend_for(self._coordinator)
+        group = check_coordinator(self._coordinator)
+        host = backend_for(group)
         code, definition = self._define(scheduler)
         options = pack_code((replace(scheduler, call=(id, (), {})), (), {})).data  # loadable without the user's code
         inherited = () if status.get("schedule") else (yield from self._scheduler_progress(scheduler))
@@ -254,27 +249,6 @@ class Schedule:
 
     def _load_scheduler(self, code: bytes) -> Any:
         return (Classes().load_code if other_python_of(self._coordinator) is None else load_with_stubs)(code)[0]
-
-    def _start_scheduler(self, scheduler: Scheduler, state: str) -> None:
-        """Create or update the run that drives the schedule on a coordinator without `Features.schedules`."""
-        group, name = self._coordinator, self._run.name
-        if state == CANCELLED:
-            self.delete()
-        if state in (CANCELLED, "not begun"):
-            Flow(group, name, scheduler).start()
-            return
-        scheduler = replace(scheduler, created=wait(self._stored_scheduler(scheduler)).created)
-        for _ in range(UPDATE_ATTEMPTS):  # a run keeps its code while a worker executes it
-            if Flow(group, name, scheduler).start()._has_stored_code():
-                break
-            time.sleep(UPDATE_PAUSE_SECONDS)
-        else:  # its ticks are too frequent for it to be suspended
-            self._run.terminate()
-            try:
-                Flow(group, name, scheduler).start()
-            finally:
-                self._run.retry()
-        self._run.send(backend_for(group).now())
 
     @property
     def _place(self) -> str:

@@ -22,6 +22,7 @@ import pytest
 
 import rayraft
 from rayraft.client import handle
+from rayraft.coordination.coordinator_check import is_current_coordinator
 from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.api.timers import AtEnd
 from rayraft.machine.code.classes import pack_class
@@ -68,7 +69,7 @@ class StoredCoordinator:
 
     def start_workers(self) -> None:
         self.group.run_host.ensure_workers(self.handle)
-        for pool in self.handle.worker_pools().keys() - {DISPATCHER} if "worker_pools" in self.group.queries else ():
+        for pool in self.handle.worker_pools().keys() - {DISPATCHER}:
             generation = self.handle.open_pool(pool, self._clock.now(), [])
             Thread(target=self._serve, args=(self._connect(), pool, generation), daemon=True).start()
 
@@ -143,7 +144,7 @@ def resume(description: str, data_dir: str, upgrades: bool) -> None:
     if is_family:  # the schedule has missed one tick
         clock.skipped_seconds = datetime.fromisoformat(found["tick"]).timestamp() + 60 - clock.now()
     stored, rebuild = StoredCoordinator(Disk.all_of(Path(data_dir))[1], clock), handle._rebuild
-    if upgrades:
+    if upgrades or not is_current_coordinator(stored.handle):  # a client refuses an outdated one
         stored.upgrade(current)
     # The handles in the runs' arguments name a group on Ray.
     with patch.object(handle, "_rebuild", redirected(stored.group, rebuild)):

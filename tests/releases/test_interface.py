@@ -26,6 +26,8 @@ REMOVED = [
     "rayraft.Part.give_back is gone",
     "rayraft.after_end is gone",
     "rayraft.formerly is gone",
+    "rayraft.Progress.knows_failures is gone",
+    "rayraft.Queue.knows_failures is gone",
     "`rayraft call --in-parts` is gone",
     "`rayraft simulate --spread` is gone",
     "`rayraft simulate --story` is gone",

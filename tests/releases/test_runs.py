@@ -45,7 +45,7 @@ def test_step_results_recorded_by_an_older_release_are_replayed(tmp_path: Path) 
 @pytest.mark.long
 @pytest.mark.parametrize("sample", [each for each in samples() if each.id.endswith(("/workflows", "/families"))])
 def test_workflows_and_schedules_of_an_older_release_resume(sample: Sample, tmp_path: Path) -> None:
-    """The stored coordinator goes on as it is, and after an upgrade. `tests.releases.runs` has the assertions."""
+    """A coordinator goes on after an upgrade, and as it is if it can. `tests.releases.runs` has the assertions."""
     if sample.found["python"] != [*sys.version_info[:2]]:
         pytest.skip("its runs are stored as bytecode of another Python")
     copies = [sample.unpack(tmp_path / name) for name in ("stored", "upgraded")]

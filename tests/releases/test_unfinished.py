@@ -35,5 +35,4 @@ def test_unfinished_work_resumes_under_its_own_rules(path: Path, mode: str) -> N
         "mails": 1 if records_calls else 2,
         "was_locked": records_calls,
         "is_locked": False,
-        "stores_rules": records_calls or mode == "upgrade",
     }

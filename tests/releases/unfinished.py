@@ -24,6 +24,7 @@ import msgspec
 import rayraft
 from rayraft.client.handle import Method
 from rayraft.client.process.identity import this_process
+from rayraft.coordination.coordinator_check import is_current_coordinator
 from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.code.classes import pack_class
 from rayraft.machine.objects import UPGRADE_COMMAND
@@ -198,7 +199,6 @@ class Deployment:
             "jobs": sorted(jobs.get(timeout=30).to for _ in range(3)),
             "mails": rayraft.Queue(self.coord, "outbox").qsize(),
             "is_locked": rayraft.Lock(self.coord, "lock").locked(),
-            "stores_rules": "run_generation" in self._group.queries,
         }
         with replica_execution_context():
             self._group.node._replica.machine.machine.live_object().check()
@@ -217,6 +217,6 @@ if __name__ == "__main__":
     else:
         current = pack_class(rayraft.Coordinator)
         deployment = Deployment(StoredWork.read(path), "after")
-        if mode == "upgrade":
+        if mode == "upgrade" or not is_current_coordinator(deployment.coord):  # a client refuses an outdated one
             deployment.upgrade(current)
         print(json.dumps(deployment.resume()))

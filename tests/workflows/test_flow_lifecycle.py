@@ -17,7 +17,7 @@ import rayraft
 from rayraft import Flow, Flows, receive, step
 from rayraft.client.handle import Handle
 from rayraft.coordination.mailbox import RELEASE_WORKER_SLOT
-from rayraft.errors import BadCall, BadConfiguration
+from rayraft.errors import BadCall
 from tests.coordination.support import WAIT_TIMEOUT, Solo, Thread
 from tests.support import until
 from tests.workflows.support import anew, coord, do, do_async, drain, flow, kept, log, serve  # noqa: F401
@@ -33,12 +33,10 @@ def payment(amount: int) -> Any:
 # --- submission -------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("is_earlier", [False, True], ids=["", "earlier coordinator"])
 @pytest.mark.parametrize("again", [Flow.start, Flow.result], ids=["start", "result"])
 def test_resubmitting_a_started_run_keeps_its_original_arguments(
-    group: Solo, coord: Handle, again: Any, is_earlier: bool, caplog: pytest.LogCaptureFixture
+    coord: Handle, again: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
-    group.commands -= {"cancel_run"} if is_earlier else set()
     run = Flow(coord, "pay", payment, 10).start()
     serve(coord)
     with contextlib.suppress(TimeoutError):
@@ -87,16 +85,6 @@ def test_invalid_step_option_is_rejected(options: dict[str, Any], message: str) 
     for use in (lambda: step(**options), lambda: do.options(**options)):
         with pytest.raises(BadCall, match=message):
             use()
-
-
-def test_older_coordinator_rejects_run_timeouts_and_retention_but_can_cancel(group: Solo, coord: Handle) -> None:
-    group.commands -= {"cancel_run"}
-    for use in (lambda: Flow(coord, "x").options(timeout=1), lambda: Flows(coord).set_retention(60)):
-        with pytest.raises(BadConfiguration, match="upgrade"):
-            use()
-    run = Flow(coord, "pay", payment, 10).start()
-    assert run.cancel()
-    assert [name for name, _ in Flows(coord).list(state="cancelled")] == ["pay"]
 
 
 # --- retries ----------------------------------------------------------------------------------------------------------

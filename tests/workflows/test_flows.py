@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from rayraft.coordination.mailbox import RELEASE_WORKER_SLOT
-from rayraft.errors import BadCall, BadConfiguration, FlowStopped
+from rayraft.errors import BadCall, FlowStopped
 from rayraft.workflows.engine import runtime, suspension, worker
 from rayraft.workflows.engine.runtime import workflow_runtime
 from rayraft.workflows.flow import Flow
@@ -771,13 +771,6 @@ def test_outside_of_a_run_a_step_is_an_ordinary_function() -> None:
     sleep(0.001)
     with pytest.raises(BadCall, match="this_step"):
         this_step()
-
-
-def test_coordinator_without_workflow_support_raises_with_an_upgrade_hint(group: Solo, processes: Processes) -> None:
-    _, coord = processes.new()
-    group.commands -= {"join_run"}
-    with pytest.raises(BadConfiguration, match=r"does not support runs: call handle\.cluster\.upgrade"):
-        Flow(coord, "x", count, 1)
 
 
 def test_workflow_api_misuse_raises_with_a_suggested_fix(processes: Processes) -> None:

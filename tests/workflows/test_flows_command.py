@@ -21,7 +21,7 @@ from rayraft.cli.ui.server import CancelAction, RunsQuery, StepsQuery
 from rayraft.errors import BadConfiguration
 from rayraft.workflows.engine import runtime, worker
 from rayraft.workflows.engine.execution import current_branch
-from tests.coordination.support import Processes, Solo, Thread
+from tests.coordination.support import Processes, Thread
 from tests.support import until
 
 failing = [True]
@@ -195,9 +195,8 @@ def waits_for(run: str) -> list[str]:
     return [line.removeprefix("waits for: ") for line in lines if line.startswith("waits for: ")]
 
 
-@pytest.mark.parametrize("is_old", [False, True])
 def test_steps_command_shows_step_results_and_errors_without_unpickling_them(
-    coord: rayraft.Handle, group: Solo, tmp_path: Path, is_old: bool
+    coord: rayraft.Handle, tmp_path: Path
 ) -> None:
     @rayraft.step
     def grow(items: list[Any], fails: bool) -> Any:
@@ -218,8 +217,6 @@ def test_steps_command_shows_step_results_and_errors_without_unpickling_them(
     rayraft.Flow(coord, "run", main).start().send({"approved": Tripwire()})
     work_once(coord)
     unpickled.clear()
-    if is_old:
-        group.commands -= {"delete_run"}
     rows = steps_of("run")
     assert [row["result"] or row["error"] for row in rows] == [
         "{'approved': Tripwire(size=3)}",
@@ -229,7 +226,7 @@ def test_steps_command_shows_step_results_and_errors_without_unpickling_them(
         f"<stored in {next(tmp_path.iterdir())}>",
         "OSError('[red] is no colour')",
     ]
-    assert [(row["number"], row["attempt"]) for row in rows] == [(n, None if is_old else 1) for n in range(1, 7)]
+    assert [(row["number"], row["attempt"]) for row in rows] == [(n, 1) for n in range(1, 7)]
     assert run_steps(coord, StepsQuery("coord", '"run"'))["completed"] == rows
     assert unpickled == []
 

@@ -18,7 +18,7 @@ from rayraft.machine.code.modules import unpack_sources
 from rayraft.testing import Sandbox
 from rayraft.workflows import run_upgrade
 from rayraft.workflows.values.code import flag_as_archived, is_flagged_as_archived, modules_digest, pack_code
-from tests.coordination.support import WAIT_TIMEOUT, solo
+from tests.coordination.support import WAIT_TIMEOUT
 from tests.support import until
 
 SHOP = """
@@ -329,13 +329,6 @@ def test_upgrade_covers_all_runs_when_they_span_several_batches(app: Deployment)
 def test_workflow_upgrade_rejects_invalid_arguments(app: Deployment, arguments: Any) -> None:
     with pytest.raises(BadCall):
         app.runs.upgrade(*arguments)
-
-
-def test_workflow_upgrade_raises_if_the_coordinator_version_is_too_old() -> None:
-    with solo() as group:
-        group.commands -= {"delete_run"}
-        with group.connect() as coord, pytest.raises(rayraft.BadConfiguration, match="earlier version"):
-            Flows(coord).upgrade(len)
 
 
 @pytest.mark.long

@@ -5,8 +5,10 @@ from __future__ import annotations
 import pickle
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from datetime import datetime, timezone
 from typing import Any
+from unittest.mock import patch
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -20,7 +22,6 @@ from rayraft.machine.coordination.runs import RUNS
 from rayraft.machine.coordination.schedules import CATCH_UP_PAUSE, CATCH_UP_TICKS, HOLD, MAX_HOLD, _pickled_call
 from rayraft.machine.paused_runs import PAUSE_RUNS
 from rayraft.testing import Sandbox
-from rayraft.workflows import schedules
 from rayraft.workflows.cron import compile_cron
 from rayraft.workflows.engine import execution, suspension, worker
 from rayraft.workflows.engine.runtime import workflow_runtime
@@ -97,9 +98,19 @@ class World:
 
     @contextmanager
     def without_timers(self) -> Iterator[None]:
-        self.group.commands -= {"set_schedule"}
-        yield
-        self.group.commands |= {"set_schedule"}
+        """Create schedules as the first releases did: as a run that executes a `Scheduler`."""
+
+        def start_scheduler(schedule: Schedule, scheduler: Any, status: dict[str, Any]) -> Iterator[Any]:
+            is_update = status["state"] != "not begun"
+            if is_update:
+                stored = yield from schedule._stored_scheduler(scheduler)
+                scheduler = replace(scheduler, created=stored.created)
+            run = Flow(self.coord, schedule._run.name, scheduler).start()
+            if is_update:
+                run.send(self.now())
+
+        with patch.object(Schedule, "_set_timer", start_scheduler):
+            yield
 
 
 @pytest.fixture
@@ -352,7 +363,7 @@ def test_an_invalid_schedule_is_rejected(world: World, cron: str, options: dict[
     assert not Flows(world.coord).counts()
 
 
-# --- earlier coordinators and clients ---------------------------------------------------------------------------------
+# --- schedules of earlier releases ------------------------------------------------------------------------------------
 
 
 def test_legacy_scheduler_starts_runs_and_accepts_updates(world: World) -> None:
@@ -366,18 +377,6 @@ def test_legacy_scheduler_starts_runs_and_accepts_updates(world: World) -> None:
         world.work()
         world.go_down(3 * HOUR)
         assert world.results()[2:] == ["costs 12:30+0000"]
-
-
-def test_legacy_scheduler_can_be_updated_while_a_worker_holds_it(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(schedules, "UPDATE_ATTEMPTS", 1)
-    with world.without_timers():
-        world.start()
-        held = worker.take_run_from_shared_pool(world.coord, WAIT_TIMEOUT)
-        assert f"{world.start('30 * * * *', 'costs').next_run():%H:%M}" == "08:30"
-        held.abandon()
-        world.work()
-        world.go_down(HOUR)
-        assert world.results() == ["costs 08:30+0000"]
 
 
 def test_legacy_scheduler_tolerates_an_existing_run_with_other_arguments(world: World) -> None:

@@ -19,11 +19,11 @@ from rayraft.cli.run_report import RunReport, RunRow
 from rayraft.cli.ui.machines import machine_fields
 from rayraft.cli.ui.server import CancelAction, JobAction, RunsQuery, StepsQuery
 from rayraft.cli.ui.shards import MAX_ITEMS_PER_LIST, with_sharded_objects
-from rayraft.client.handle import Handle, group_of, provider_of, supports_query
+from rayraft.client.handle import Handle, group_of, provider_of
 from rayraft.client.reads import MONITORING_READS
 from rayraft.client.trace import SPAN_LABELS
 from rayraft.connecting import connect
-from rayraft.coordination.features import features_of
+from rayraft.coordination.coordinator_check import is_coordinator, is_current_coordinator
 from rayraft.coordination.payloads import read_overview
 from rayraft.errors import BadConfiguration, NoSuchGroup
 from rayraft.machine.coordination.runs import CANCELLED, DONE
@@ -129,7 +129,7 @@ class ClusterPoller:
 
     def answer_query(self, query: RunsQuery | StepsQuery) -> dict[str, Any]:
         handle = self._group_for_request(query.group).coordinator
-        if handle is None or not features_of(handle).runs:
+        if handle is None:
             raise BadConfiguration(f"{query.group!r} has no workflow runs, or is unavailable")
         return find_runs(handle, query) if isinstance(query, RunsQuery) else run_steps(handle, query)
 
@@ -220,8 +220,8 @@ class GroupPoller:
     def _poll_coordinator_state(self) -> None:
         if self.coordinator is None:
             handle = connect(self.name, timeout=COORDINATOR_POLL_INTERVAL_SECONDS)
-            self._may_be_coordinator = supports_query(handle, "overview")
-            if not self._may_be_coordinator:
+            self._may_be_coordinator = is_coordinator(handle)
+            if not is_current_coordinator(handle):
                 return
             self.coordinator = Handle(
                 provider_of(handle), group_of(handle), COORDINATOR_POLL_INTERVAL_SECONDS, MONITORING_READS
@@ -251,8 +251,8 @@ class GroupPoller:
 
 def _fetch_coordinator_state(handle: Handle) -> dict[str, Any]:
     """Return a coordinator's locks, queues and other primitives, workflow runs and failed jobs, with a timestamp."""
-    failed = list_failed_jobs(handle, "", MAX_FAILED_JOBS) if supports_query(handle, "failed") else {}
-    runs = recent_runs(handle, "", MAX_ITEMS_PER_LIST) if supports_query(handle, "runs") else {}
+    failed = list_failed_jobs(handle, "", MAX_FAILED_JOBS)
+    runs = recent_runs(handle, "", MAX_ITEMS_PER_LIST)
     return {
         "places": dict(list(read_overview(handle).items())[:MAX_ITEMS_PER_LIST]),
         "places_at": time.time(),

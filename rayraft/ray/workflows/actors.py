@@ -11,6 +11,7 @@ from typing import Any
 import ray
 
 from rayraft.client.handle import Handle
+from rayraft.coordination.coordinator_check import check_coordinator
 from rayraft.errors import ArchiveFenced, NoSuchGroup
 from rayraft.machine.coordination.pools import DISPATCHER, SHARED_POOL
 from rayraft.ray.admin.actors import DETACHED_OPTIONS, actor_creation_lock
@@ -67,7 +68,7 @@ def serve_group(group: str, serve: Callable[[Handle], None]) -> None:
     while misses * RETRY_SECONDS < MISSING_GROUP_TIMEOUT_SECONDS:
         try:
             coordinator, misses = connect(group), 0
-            serve(coordinator)
+            serve(check_coordinator(coordinator))  # an outdated one is retried until it has been upgraded
             break
         except ArchiveFenced:
             time.sleep(FENCED_RETRY_SECONDS)

@@ -1,8 +1,8 @@
 """Workflow workers: one pool of detached actors per runtime environment, and a dispatcher that reopens pools.
 
 The client that starts a run creates the pool's workers, which inherit its environment and exit when the pool is idle.
-The dispatcher, one actor per coordinator, stays up while any run is unfinished and recreates workers on demand. Clients
-and coordinators from earlier versions use one shared pool, whose workers never exit.
+The dispatcher, one actor per coordinator, stays up while any run is unfinished and recreates workers on demand. Runs
+that were stored before there were pools use one shared pool, whose workers never exit.
 """
 
 from __future__ import annotations
@@ -21,13 +21,12 @@ import ray
 
 from rayraft.client.handle import Handle
 from rayraft.client.waiting import MIN_REPLY_TIMEOUT_SECONDS, wait
-from rayraft.coordination.features import features_of
+from rayraft.coordination.coordinator_check import is_current_coordinator
 from rayraft.coordination.mailbox import RELEASE_WORKER_SLOT
 from rayraft.errors import BadConfiguration, CommandTimeout, LockLost, Overloaded, RayraftError, SessionExpired
 from rayraft.machine.coordination.pools import DISPATCHER, SHARED_POOL
 from rayraft.machine.coordination.runs import CANCELLED, RESTING, RUNS
 from rayraft.ray.admin.cluster import connect
-from rayraft.ray.admin.notices import warn_once
 from rayraft.ray.client.connection import in_cluster_of_handle
 from rayraft.ray.context import can_launch_steps, require_ray
 from rayraft.ray.discovery.names import Groups, actor_names, is_worker_of, worker_names
@@ -125,7 +124,7 @@ def _install_modules(run: RunExecution, allowed: str | None = None) -> bool:
     Return False if their version is not the ``allowed`` one.
     """
     digest = code.modules_digest(run.load())
-    if not digest or not features_of(run.coordinator).lifecycle:
+    if not digest:
         return True
     if allowed not in (None, digest):
         return False
@@ -188,12 +187,12 @@ class PoolWorker(FlowWorker):
             return
         self._may_be_misplaced = False
         take = partial(take_run_from_pool, coordinator, self._idle_s / 2, self._pool, self._generation)
-        while features_of(coordinator).pools:
+        while True:
             self._threads = [thread for thread in self._threads if thread.is_alive()]
             began = time.monotonic()
             if (thread := _start_next_run(self, take)) is not None:
                 self._threads.append(thread)
-                is_busy = time.monotonic() - began < LINGER_SECONDS and features_of(coordinator).lifecycle
+                is_busy = time.monotonic() - began < LINGER_SECONDS
                 while is_busy and (threads := _start_queued_runs(self, coordinator)):
                     self._threads = [*filter(threading.Thread.is_alive, self._threads), *threads]
                     time.sleep(LINGER_SECONDS if len(threads) < BATCH_SIZE else 0)
@@ -259,7 +258,7 @@ class FlowDispatcher:
     def _serve(self, coordinator: Handle) -> None:
         dispatching, next_maintenance, next_clock = PoolReconciler(coordinator, create_workers), 0.0, 0.0
         last_reply = time.monotonic()
-        while features_of(coordinator).pools:
+        while True:
             with contextlib.suppress(*TRANSIENT_ERRORS):
                 pools = coordinator.worker_pools()
                 if time.monotonic() - last_reply > OUTAGE_SECONDS:
@@ -274,10 +273,7 @@ class FlowDispatcher:
                     coordinator.close_pool(DISPATCHER, self._generation, 0.0, True)
                     continue
                 if time.monotonic() >= next_clock:  # log time does not advance without a quorum
-                    if features_of(coordinator).schedules:
-                        coordinator.report_clock(time.time())
-                    else:
-                        coordinator.open_pool(DISPATCHER, time.time())
+                    coordinator.report_clock(time.time())
                     next_clock = time.monotonic() + LONG_POLL_SECONDS
                 if time.monotonic() >= next_maintenance:
                     dispatching.maintain_environments()
@@ -312,15 +308,6 @@ def ensure_workers(coordinator: Handle, modules: str = "", replaces: Sequence[st
     """
     require_ray()
     group = coordinator.name
-    if not features_of(coordinator).pools:
-        warn_once(
-            f"shared workers of {group}",
-            f"{group!r} runs an earlier version of rayraft.Coordinator, whose workflows all run in the runtime "
-            "environment of the job that started the first one. To give each job its own, call "
-            f"handle.cluster.upgrade(rayraft.Coordinator), and rayraft.connect({group!r}) for a new handle",
-        )
-        create_workers(group, SHARED_POOL)
-        return SHARED_POOL
     environment = Environment.current()
     idle_timeout(environment.runtime_env.get("env_vars", {}).get(IDLE_VARIABLE))
     pool = environment.key(group) + (POOL_KEY_SEPARATOR + modules if modules else "")
@@ -336,7 +323,7 @@ def ensure_workers(coordinator: Handle, modules: str = "", replaces: Sequence[st
 def restore_workers(coordinator: Handle) -> None:
     """Create the dispatcher actor if any workflow worker pool needs it. The dispatcher creates the workers."""
     require_ray()
-    if features_of(coordinator).pools and coordinator.worker_pools().keys() - {DISPATCHER}:
+    if coordinator.worker_pools().keys() - {DISPATCHER}:
         ensure_dispatcher(coordinator)
 
 
@@ -345,7 +332,7 @@ def resume_workers(coordinator: Handle, *, was_down: bool = False, is_from_backu
 
     Runs whose environment this Ray cluster lacks continue in the environment of this process, with a warning.
     """
-    if not features_of(coordinator).runs:
+    if not is_current_coordinator(coordinator):
         return
     if is_from_backup:
         wait(reassign_inherited_runs(coordinator))
@@ -358,10 +345,7 @@ def resume_workers(coordinator: Handle, *, was_down: bool = False, is_from_backu
         )
     if not (unfinished := summary.get("kept")):
         return
-    if not features_of(coordinator).pools:
-        ensure_workers(coordinator)
-        return
-    if was_down and features_of(coordinator).schedules:  # the dispatcher takes seconds to start
+    if was_down:  # the dispatcher takes seconds to start
         coordinator.report_clock(time.time())
     pools, actors, own = coordinator.worker_pools(), {*actor_names()}, Environment.current().key(group)
     pools[SHARED_POOL] = {"generation": 0, "runs": unfinished - sum(pool["runs"] for pool in pools.values())}

@@ -44,7 +44,7 @@ class ParentCall(NamedTuple):
 
     def may_suspend(self, group: Handle) -> bool:
         """Return whether the coordinator can resume the workflow when the other run ends."""
-        return self.run.host.is_worker and self.run.features.ownership and self.shares_group(group)
+        return self.run.host.is_worker and self.shares_group(group)
 
 
 def _claim_history_slot(
@@ -111,7 +111,7 @@ def start_child(scope: Branch, flow: ChildFlow, delay: float) -> WaitGenerator[N
 
     if claim.entry is None:
         _record(claim, submission())
-    elif run.features.ownership and call.shares_group(flow.coordinator):
+    elif call.shares_group(flow.coordinator):
         if run.children.held is None:
             run.children.held = {*take_steps(run.recorder.call_with_retries(run.coordinator.held_children, run.name))}
         if flow.name in run.children.held:

@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from rayraft.client.handle import is_same_group, supports
+from rayraft.client.handle import is_same_group
 from rayraft.client.process.interrupts import wait_for
 from rayraft.client.process.uptime import uptime
 from rayraft.client.waiting import WaitableFuture, WaitGenerator
@@ -122,7 +122,7 @@ class RunGrant(Holding):
 
         limit = None if timeout is None else max(0.0, timeout)
         command, args = request.command, request.arguments(limit != 0)
-        if job and supports(request.coordinator, "retake"):  # an earlier version can only grant its first job
+        if job:
             command, args = "retake", (command, job, args)
         response = yield from request_for_process(request.coordinator, command, request.place, limit, *args, make=make)
         if self.foreign is not None:
@@ -228,9 +228,7 @@ class RunGrant(Holding):
 
     def _send_release(self, *release: Any) -> WaitGenerator[Any]:
         run = self._run
-        if supports(run.coordinator, "release_at"):
-            return run.recorder.send(run.coordinator.release_at, *release, run.holdings.releases.caller_position())
-        return run.recorder.send(run.coordinator.release_in_run, *release)
+        return run.recorder.send(run.coordinator.release_at, *release, run.holdings.releases.caller_position())
 
     def withdraw(self) -> None:
         """Give up waiting, or release the grant and mark it as lost."""

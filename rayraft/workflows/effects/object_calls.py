@@ -10,10 +10,11 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from rayraft.client.handle import Group, Handle, Method, is_same_group, is_waiting, supports
+from rayraft.client.handle import Group, Handle, Method, is_same_group, is_waiting
 from rayraft.client.interception import CallKey, ObjectCall, as_operation
 from rayraft.client.unretrieved import ErrorTracker
 from rayraft.client.waiting import LazyCall, SyncOrAsync, Waitable, WaitableFuture, WaitGenerator, wait, wait_async
+from rayraft.coordination.coordinator_check import is_current_coordinator
 from rayraft.coordination.held import HoldingRequest
 from rayraft.coordination.workflow_scope import HoldingT
 from rayraft.errors import CommandTimeout
@@ -347,7 +348,8 @@ def _wait_for(claim: HistorySlot, call: ObjectCall, awaited: Any, key: CallKey |
         return (yield awaited)
     if not is_same_group(handle := Handle(*method._settings), run.coordinator):
         return (yield awaited if key is None else LazyCall(method._with_key(key.key), *awaited._args))
-    command = (handle if supports(handle, "call_from_run") else run.coordinator).call_from_run
+    # A handle that the run has stored may be older than this command.
+    command = (handle if is_current_coordinator(handle) else run.coordinator).call_from_run
     args = claim.key, call_hash(call.name, (), {}).hash + claim.hash, name, *awaited._args
     if not call.may_wait:
         response = yield from run.recorder.send(command, *args)

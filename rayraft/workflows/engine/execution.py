@@ -19,7 +19,6 @@ from rayraft.client.handle import Handle, waits_for_archive
 from rayraft.client.process.uptime import uptime
 from rayraft.client.waiting import WaitGenerator
 from rayraft.client.waiting import wait as take_steps
-from rayraft.coordination.features import features_of
 from rayraft.coordination.held import NO_EXPIRY, Holding
 from rayraft.coordination.mailbox import Mailbox
 from rayraft.coordination.workflow_scope import StopExecution, raising
@@ -47,7 +46,7 @@ from rayraft.workflows.engine.history import (
 )
 from rayraft.workflows.engine.recording import EFFECT, STEP, WAIT, Recorder
 from rayraft.workflows.engine.replay_gate import POLL_SECONDS, ReplayGate
-from rayraft.workflows.engine.rules import ORIGINAL, OWNED_CHILDREN
+from rayraft.workflows.engine.rules import OWNED_CHILDREN
 from rayraft.workflows.engine.runtime import backend_for, workflow_runtime
 from rayraft.workflows.engine.suspension import Suspender
 from rayraft.workflows.outcomes import pack_error
@@ -116,9 +115,7 @@ class RunExecution(Holding):
         self.name, self.start_count = name, start_count
         self.coordinator: Handle = mailbox.coordinator
         self._code: bytes | None = code
-        self.features = features_of(self.coordinator)
-        # A group that has not been upgraded may still have workers of its own version.
-        generation = generation or (OWNED_CHILDREN if self.features.ownership else ORIGINAL)
+        generation = generation or OWNED_CHILDREN
         self.branches, self.steps, self.children = ActiveBranches(Branch(self, None)), ActiveSteps(), ActiveChildren()
         self._set_history(History((), generation))
         self.classes = Classes()

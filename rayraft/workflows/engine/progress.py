@@ -31,19 +31,16 @@ class ProgressReporter:
         """Send the long-running steps, the new attempts and the waits that outlasted the previous call, if changed."""
         with self._lock:
             steps = [call for call, since in [*run.steps.running.values()] if uptime() - since >= long_step_seconds]
-            doing, waits, attempts = steps[:MAX_LISTED], list[str](), dict[str, Any]()
-            if run.features.ownership:
-                current, attempts = _describe_waits(run), self._new_attempts(run)
-                waits = [each for each in current if each in self._previous_waits]
-                self._previous_waits = {*current}
+            doing = steps[:MAX_LISTED]
+            current = _describe_waits(run)
+            attempts = self._new_attempts(run)
+            waits = [each for each in current if each in self._previous_waits]
+            self._previous_waits = {*current}
             if run.is_over or (not attempts and (doing, waits) == self._reported):
                 return None
             self._reported = doing, waits
             self._reported_attempts |= attempts
-            if run.features.ownership:
-                reply: Result = run.coordinator.note_progress.remote(run.ticket, doing, attempts, waits)
-            else:
-                reply = run.coordinator.note_steps.remote(run.ticket, doing)
+            reply: Result = run.coordinator.note_progress.remote(run.ticket, doing, attempts, waits)
             return unlogged(reply)
 
     def resend(self) -> None:

@@ -187,9 +187,7 @@ def load_outcome(run: RunExecution, entry: HistoryEntry, loads: Callable[[bytes]
         why = f"the outcome of {entry.call} in the run {run.name!r} cannot be read: {error}. {advice}"
         keys = [entry.key, entry.data.decode()] if is_message else [entry.key]
         progress = sum(each.is_step for each in [*run.history.entries.values()])  # a retry covers no later halt
-        # An older coordinator never drops a cancelled run's entries after a second halt, so its retry does so at once.
-        is_final = run.cancellation.reason and not run.features.holdings
-        identity = "" if is_final else f"{entry.key}#{progress}#{zlib.crc32(data)}"
+        identity = f"{entry.key}#{progress}#{zlib.crc32(data)}"
         raise run.halt(why, keys, unreadable=identity) from error
     return Outcome(value) if entry.succeeded else Outcome(error=value)
 

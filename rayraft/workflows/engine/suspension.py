@@ -82,7 +82,7 @@ class Suspender:
         if place := self._run.holdings.deadlocked_lock():
             return self._run.holdings.halt_on_deadlock(place)
         pause, deadlines, last_seq = self._next_suspension(), {**self.timer_deadlines}, self._run.history.last_seq
-        extra: list[object] = [bool(self._run.cancellation.reason)] if self._run.features.lifecycle else []
+        extra: list[object] = [bool(self._run.cancellation.reason)]
         extra += [pause.runs, pause.requests] if pause.requests else [pause.runs] if pause.runs else []
         markers = self._run.wait_markers()
 

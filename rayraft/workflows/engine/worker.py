@@ -12,13 +12,12 @@ from typing import Any
 from rayraft.client.handle import Handle
 from rayraft.client.waiting import WaitGenerator, current_task_or_thread, run_in_thread
 from rayraft.client.waiting import wait as take_steps
-from rayraft.coordination.features import features_of
 from rayraft.coordination.mailbox import RELEASE_WORKER_SLOT, Mailbox, request, request_many
 from rayraft.coordination.workflow_scope import RunCancelled, StopExecution
 from rayraft.errors import BadCall, FlowStopped, LockLost, Unreadable
 from rayraft.formats.step_keys import LegacyStepKeys
 from rayraft.machine.coordination.retries import MAX_ERROR
-from rayraft.machine.coordination.runs import ARGUMENTS, NO_STORED_CODE, NOTIFIED, RECORDING, RUNS
+from rayraft.machine.coordination.runs import ARGUMENTS, NO_STORED_CODE, RECORDING, RUNS
 from rayraft.util.backoff import Backoff
 from rayraft.workflows.effects.object_calls import CallRecorder
 from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, Branch
@@ -55,11 +54,6 @@ class ContinueAsNew(BaseException):
         self.arguments = arguments
 
 
-def _ticket_suffix(group: Handle) -> str:
-    """A handle that predates the coordinator's upgrade lacks the commands that the current replay rules need."""
-    return RECORDING if features_of(group).holdings else NOTIFIED
-
-
 def acquire_run(
     group: Handle, name: str, limit: float | None, *extra_args: Any, command: str = "join_run", **options: Any
 ) -> WaitGenerator[Any]:
@@ -70,9 +64,7 @@ def acquire_run(
 
     now = backend_for(group).clock_report()
     return (
-        yield from request(
-            group, command, RUNS, limit, name, now, *extra_args, make=make, suffix=_ticket_suffix(group), **options
-        )
+        yield from request(group, command, RUNS, limit, name, now, *extra_args, make=make, suffix=RECORDING, **options)
     )
 
 
@@ -95,7 +87,7 @@ def take_queued_runs(group: Handle, count: int, pool: str, generation: int) -> l
     def make(ticket: str, answer: Any) -> RunExecution:
         return RunExecution(Mailbox.for_handle(group), ticket, *answer)
 
-    return request_many(group, "take_runs", count, pool, generation, make=make, suffix=_ticket_suffix(group))
+    return request_many(group, "take_runs", count, pool, generation, make=make, suffix=RECORDING)
 
 
 def _taken_by_worker(joining: WaitGenerator[Any]) -> RunExecution | None:
@@ -250,7 +242,7 @@ def _report_failure(run: RunExecution, error: BaseException) -> Outcome | None:
         text,
         [*plan.dropped_keys, *run.holdings.releases.ends_to_drop(error, plan)],
         not plan.compensation,
-        *([children] if features_of(run.coordinator).lifecycle else []),
+        children,
     )
     dumps, outer = partial(run.classes.dumps, portable=True), run.host.exception_being_handled
     data, is_whole = pack_run_error(run.coordinator, run.name, stored, dumps, outer, args)
@@ -302,15 +294,11 @@ def _await_children(run: RunExecution) -> None:
 
 def end_as_done(run: RunExecution, result: bytes) -> Any:
     """Record a run's result. Return True if the coordinator accepts it."""
-    if not run.features.holdings:
-        return take_steps(run.recorder.send(run.coordinator.end_run, True, result))
     return _end(run, True, result, "", (), True, None, None)
 
 
 def end_as_failed(run: RunExecution, error: bytes, retry_plan: tuple[Any, ...]) -> Any:
     """Like `end_as_done`. ``retry_plan`` holds the arguments of `Coordinator.end_run` that follow the error."""
-    if not run.features.holdings:
-        return take_steps(run.recorder.send(run.coordinator.end_run, False, error, *retry_plan))
     if run.cancellation.reason:
         warn_of_removed_jobs(run.name, run.holdings.removals)
     return _end(run, False, error, *retry_plan, _observed_failures(run))

@@ -210,9 +210,7 @@ def test_as_completed_timeout_keeps_its_deadline_when_the_parent_run_is_suspende
     assert (run.result(0), log) == ("late", ["a"])
 
 
-@pytest.mark.parametrize("is_legacy", [False, True], ids=["", "earlier coordinator"])
-def test_sliding_window_of_children_records_each_result_once(group: Solo, coord: Handle, is_legacy: bool) -> None:
-    group.commands -= {"delete_run"} if is_legacy else set()
+def test_sliding_window_of_children_records_each_result_once(coord: Handle) -> None:
 
     def main() -> Any:
         running, total = [], 0
@@ -227,18 +225,13 @@ def test_sliding_window_of_children_records_each_result_once(group: Solo, coord:
 
     run = Flow(coord, "main", main).start()
     drain(coord)
-    assert run.status()["steps"] > 40 if is_legacy else run.status()["steps"] == 40
-    group.commands |= {"delete_run"}  # a history keeps the rules that it began with
+    assert run.status()["steps"] == 40
     run.send(None)
     drain(coord)
     assert (run.result(0), sorted(log)) == (190, [*range(20)])
 
 
-@pytest.mark.parametrize("is_legacy", [False, True], ids=["", "earlier coordinator"])
-def test_waiting_on_an_old_flow_handle_does_not_revert_the_run_to_its_old_code(
-    group: Solo, coord: Handle, is_legacy: bool
-) -> None:
-    group.commands -= {"delete_run"} if is_legacy else set()
+def test_waiting_on_an_old_flow_handle_does_not_revert_the_run_to_its_old_code(coord: Handle) -> None:
     old = Flow(coord, "main", lambda: receive() * 100).start()
     drain(coord)
     fixed = Flow(coord, "main", lambda: receive()).start()

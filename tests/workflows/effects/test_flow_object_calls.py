@@ -232,6 +232,6 @@ def test_a_run_of_an_earlier_version_records_no_calls(coord: Any, kv: Any, monke
         return do("begin") and kv.increment("n")
 
     with monkeypatch.context() as patch:
-        patch.setattr(worker, "_ticket_suffix", lambda group: "+")
+        patch.setattr(worker, "RECORDING", "+")
         run = crashed_after(coord, body, kv)
     assert run.result() == 2

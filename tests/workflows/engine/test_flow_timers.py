@@ -125,7 +125,7 @@ def test_changes_of_failed_attempts_to_the_arguments_are_kept(sandbox: Sandbox) 
 
 
 def test_run_of_an_earlier_version_stores_no_backoff(sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(worker, "_ticket_suffix", lambda group: "+")
+    monkeypatch.setattr(worker, "RECORDING", "+")
     coord = sandbox.start(rayraft.Coordinator)
     run = Flow(coord, "run", order, "async").start()
     sandbox.advance(minutes=15)
