@@ -58,7 +58,8 @@ def restart(
     """Perform a rolling restart of all nodes.
 
     Use this after installing a new version of rayraft or a library. Each node is restarted only after the previous one
-    is back and has caught up. The leader is restarted last.
+    is back and has caught up. The leader is restarted last. Then a KeyValue, DiskKeyValue or Coordinator is upgraded to
+    the installed version of its class.
     """
     environment = None if runtime_env is None else _read_runtime_env(runtime_env)
     # Pass it as the job's environment, because Ray only uploads local directories for a job.

@@ -130,3 +130,5 @@ class NodeReport:
     copied_from: str = ""
     may_have_twin: bool = False
     shard_count: int = 1  # on the first shard, the number of shards, including those being added or removed
+    class_module: str = ""  # the module of the class that `machine` names
+    release: str = ""  # the version of rayraft that the node runs

@@ -47,6 +47,7 @@ from rayraft.ray.admin.deadlines import (
     given_timeout,
     independent_deadline,
     poll,
+    seconds_left,
 )
 from rayraft.ray.admin.environments import NewEnvironment
 from rayraft.ray.admin.group import GroupActors, new_client, newest_class_report
@@ -432,6 +433,9 @@ class Cluster(GroupActors):
         Each node must be back and caught up before the next one restarts. Raises NoQuorum before a restart that would
         break the quorum, unless ``allow_downtime`` is True, which groups of one or two nodes require.
 
+        Finally, a `KeyValue`, `DiskKeyValue` or `Coordinator` is upgraded to the installed version of its class, which
+        raises the errors of `upgrade`. A subclass is not.
+
         With ``runtime_env``, the group moves to the calling job's runtime environment, updated with these fields.
         Raises BadConfiguration if a node cannot run in it.
         """
@@ -439,6 +443,7 @@ class Cluster(GroupActors):
         environment = None if runtime_env is None else NewEnvironment(runtime_env)
         scale_and_restart.restart_nodes(self, allow_downtime, on_progress, set(), environment)
         self._restart_supervisor(environment)
+        upgrades.upgrade_built_in_class([self], lambda cls: self.upgrade(cls, timeout=seconds_left()))
 
     def _restart_supervisor(self, environment: NewEnvironment | None) -> None:
         load_if_ray_is_imported()

@@ -2,20 +2,29 @@
 
 from __future__ import annotations
 
+import importlib
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
+
+import cloudpickle
 
 from rayraft.errors import ClassNotLoadable, NoQuorum, RayraftError, UpgradeFailed
 from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.calls import encode_call
 from rayraft.machine.checks.lint import determinism_warning, warn_of_ray_work_and_sleeps
 from rayraft.machine.code.canonical import qualified_class_name
-from rayraft.machine.code.classes import pack_class, read_attached_sources, unpack_class, with_new_attribute_values
+from rayraft.machine.code.classes import (
+    attach_sources,
+    pack_class,
+    read_attached_sources,
+    unpack_class,
+    with_new_attribute_values,
+)
 from rayraft.machine.code.fingerprint import edited_parts, fingerprint_class
 from rayraft.machine.code.former_names import ModuleAndName, is_class_available, is_importable, moved_class_hint
 from rayraft.machine.code.migration import MIGRATE_HOOK, generate_migration_hook
-from rayraft.machine.code.modules import Sources, unpack_sources
+from rayraft.machine.code.modules import BUILTIN_CLASSES, Sources, unpack_sources
 from rayraft.machine.code.successors import StoredClasses, changed_classes, find_successors
 from rayraft.machine.objects import UPGRADE_COMMAND
 from rayraft.machine.sharding.rollout import for_single_group
@@ -24,7 +33,11 @@ from rayraft.ray.admin.actors import error_message, errors_by_node, format_node_
 from rayraft.ray.admin.deadlines import independent_deadline, seconds_left
 from rayraft.ray.admin.group import GroupActors, new_client
 from rayraft.ray.admin.notices import warn_once
+from rayraft.ray.discovery.names import is_shard, shard_number_of
+from rayraft.ray.reports import received_reports
+from rayraft.ray.spec import NodeReport
 from rayraft.sharding.manifest import random_id
+from rayraft.versions import __version__
 
 log = logging.getLogger("rayraft")
 CODE_COMPARISON_TIMEOUT_SECONDS = 10.0
@@ -98,6 +111,43 @@ def upgrade(cluster: GroupActors, cls: type, *, ignore_unreachable: bool) -> int
     packed = with_new_attributes(cluster, cls, cluster.leader(seconds_left()))
     replaces = dry_run(cluster, packed, cls, ignore_unreachable=ignore_unreachable)
     return commit_upgrade(cluster, replaces, for_single_group(packed, replaces, random_id()))
+
+
+def upgrade_built_in_class(groups: Sequence[GroupActors], upgrade_to: Callable[[type], object]) -> None:
+    """If an object runs another version of a built-in class, call ``upgrade_to`` with the installed one.
+
+    ``groups`` has the object's shards. Nothing happens if it has only some of them, or if a shard needs a repair.
+    """
+    if is_shard(groups[0].name) and shard_number_of(groups[0].name) != 0:
+        return
+    replicas = [received_reports(group.reports()) for group in groups]
+    reports = [report for shard in replicas for report in shard.values()]
+    if any(report.shard_count > len(groups) or (report.replica and report.replica.stuck) for report in reports):
+        return
+    leaders = [group.leader_report(seconds_left())[0] for group in groups]
+    cls = built_in_class_of(leaders)
+    if cls is None:
+        return
+    if others := {report.release or "an older version" for report in reports} - {__version__}:
+        # Otherwise the command of an older installation would downgrade the class.
+        log.warning(
+            f"{groups[0].name!r} keeps its version of {cls.__name__}, because this is rayraft {__version__}, and its "
+            f"nodes run {' and '.join(sorted(others))}. Install one version everywhere, and restart it again"
+        )
+        return
+    packed = attach_sources(cloudpickle.dumps((cls, (), {})), cls, (), {})
+    shards = zip(groups, leaders, strict=True)
+    if any(code_differences(group, leader.node_id, cls, packed, strict=True) for group, leader in shards):
+        upgrade_to(cls)
+
+
+def built_in_class_of(reports: Sequence[NodeReport]) -> type | None:
+    """Return the installed built-in class that all these nodes run. A subclass or a namesake is the user's class."""
+    for module, name in BUILTIN_CLASSES.items():
+        if all((report.class_module, report.machine) == (module, name) for report in reports):
+            cls: type = getattr(importlib.import_module(module), name)
+            return cls
+    return None
 
 
 def check_class(cls: type) -> None:

@@ -23,6 +23,7 @@ from rayraft.storage.guards.provenance import (
     Provenance,
     read_provenance,
 )
+from rayraft.versions import __version__
 
 
 def report_or_slow_command(node: NodeLifecycle) -> Any:
@@ -76,6 +77,8 @@ def node_report(node: NodeLifecycle, *, gives_up: bool = False) -> NodeReport:
         copied_from=provenance.source,
         may_have_twin=provenance.may_have_twin,
         shard_count=known_shard_count(node.machine.services.shard) if node.machine is not None else 1,
+        class_module=node.machine.cls.__module__ if node.machine is not None else "",
+        release=__version__,
     )
 
 

@@ -37,6 +37,7 @@ from rayraft.ray.admin.group import GroupActors, new_client, newest_class_report
 from rayraft.ray.admin.membership import DISK_SURVEY_TIMEOUT_SECONDS
 from rayraft.ray.admin.scale_and_restart import Progress, ignore_progress, restart_nodes
 from rayraft.ray.admin.status_display import StatusDict
+from rayraft.ray.admin.upgrades import upgrade_built_in_class
 from rayraft.ray.client.connection import run_with_timeout
 from rayraft.ray.discovery.binding import Binding
 from rayraft.ray.discovery.names import (
@@ -480,6 +481,7 @@ class ShardedCluster:
                 restart_nodes(group, allow_downtime, on_progress, renewed, environment)
         with deadline(to_seconds(timeout)):
             self.groups[0]._restart_supervisor(environment)
+            upgrade_built_in_class([*self], lambda cls: self.upgrade(cls, timeout=seconds_left()))
 
     @normalize_arguments
     def upgrade(

@@ -30,7 +30,7 @@ from rayraft.ray.admin.group import initial_voters, newest_class_report, serving
 from rayraft.ray.admin.locations import current_group_record
 from rayraft.ray.admin.poison_commands import replay_refusal, wait_for_leader
 from rayraft.ray.admin.relocation import DiskFinder, expected_locations, relocate, stranded_nodes
-from rayraft.ray.admin.upgrades import code_differences, stored_class_differences
+from rayraft.ray.admin.upgrades import code_differences, stored_class_differences, upgrade_built_in_class
 from rayraft.ray.constructor_arguments import ignored_arguments_warning
 from rayraft.ray.control.policy import Supervision
 from rayraft.ray.discovery.names import find_supervisor, is_shard, object_name_of, shard_number_of
@@ -227,6 +227,22 @@ def reconcile_code(groups: Mapping[Cluster, Found], options: StartOptions) -> No
             first.shutdown()
         raise _shut_down_again_error(error) from None
     _log_upgrade(name, options.cls, version, edits)
+
+
+def upgrade_restored_class(groups: Sequence[Cluster]) -> None:
+    """Bring a restored object of a built-in class up to date, now that its stored code has replayed its log."""
+    first = groups[0]
+
+    def upgrade_to(cls: type) -> None:
+        if len(groups) > 1 or is_shard(first.name):
+            upgrade_shards(groups, cls, ignore_unreachable=True)
+        else:
+            first.upgrade(cls, ignore_unreachable=True, timeout=seconds_left())
+
+    try:
+        upgrade_built_in_class(groups, upgrade_to)
+    except UpgradeFailed as error:  # not raised, because the data is restored and can be read
+        log.error(f"{object_name_of(first.name)!r} was restored, but keeps its stored code: {error}")
 
 
 def warn_about_changed_arguments(cluster: Cluster, found: Found, options: StartOptions) -> None:

@@ -22,7 +22,7 @@ from rayraft.ray.discovery.binding import Binding
 from rayraft.ray.discovery.names import find_nodes, list_groups
 from rayraft.ray.session import is_connected, owns_ray_cluster
 from rayraft.ray.startup.archive_hooks import start_archiving
-from rayraft.ray.startup.attach import attach, reconcile_code, warn_about_changed_arguments
+from rayraft.ray.startup.attach import attach, reconcile_code, upgrade_restored_class, warn_about_changed_arguments
 from rayraft.ray.startup.attempt import ArchiveClaimLost, StartAttempt
 from rayraft.ray.startup.launch import Launch, finish_launch, launch
 from rayraft.ray.startup.options import StartOptions
@@ -84,6 +84,8 @@ def start_group(
 def reconcile_groups(groups: Sequence[StartedGroup], options: StartOptions, attempt: StartAttempt) -> None:
     """Bring the class of all of an object's shards in line with ``options``, and let repaired shards archive."""
     reconcile_code({group.cluster: group.found for group in groups}, options)
+    if options.is_restore:
+        upgrade_restored_class([group.cluster for group in groups])
     warn_about_changed_arguments(groups[0].cluster, groups[0].found, options)
     for group in groups:
         if group.found.stuck:  # an upgrade may have repaired it
