@@ -60,7 +60,7 @@ def add_lazy_attributes(package: str, module_by_name: Mapping[str, str] | None =
             submodule = f"{package}.{name}"
             if submodule in sys.modules or find_spec(submodule) is not None:
                 module = import_module(submodule)
-                if hasattr(module, "__path__") and "__getattr__" not in vars(module):  # such as one with frozen source
+                if hasattr(module, "__path__") and "__getattr__" not in vars(module):
                     add_lazy_attributes(submodule)
                 return module
         raise AttributeError(f"module {package!r} has no attribute {name!r}", name=name, obj=sys.modules[package])

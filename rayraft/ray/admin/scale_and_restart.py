@@ -424,7 +424,7 @@ def _restart(cluster: GroupActors, node: NodeId, launcher: Launcher) -> None:
     try:
         cluster.admit(node, launcher.recreate(old, specs)[cluster.name, node])
     except NameTaken:  # the supervisor or another restart was faster
-        cluster.look_again()
+        cluster.refresh()
     except BaseException:
         ray.kill(old, no_restart=False)  # it must not stay stopped, if it still exists
         raise

@@ -120,7 +120,7 @@ def upgrade_built_in_class(groups: Sequence[GroupActors], upgrade_to: Callable[[
     """
     if is_shard(groups[0].name) and shard_number_of(groups[0].name) != 0:
         return
-    replicas = [received_reports(group.reports()) for group in groups]
+    replicas = [received_reports(group.status()) for group in groups]
     reports = [report for shard in replicas for report in shard.values()]
     if any(report.shard_count > len(groups) or (report.replica and report.replica.stuck) for report in reports):
         return
