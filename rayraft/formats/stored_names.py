@@ -7,6 +7,7 @@ To move a released module, add a row to `MOVED`. To move or rename one class or 
 The tables map stored names to current ones, relative to the package.
 """
 
+from importlib import import_module
 from typing import Any, TypeVar
 
 Named = TypeVar("Named")
@@ -366,4 +367,5 @@ def members_stored_in(package: str) -> dict[str, str]:
 def pickled_under_stored_name(named: Named) -> Named:
     """Keep pickling a class or function under its stored module, because readers match that name as text."""
     named.__module__ = _STORED_MODULES[named.__module__]
+    import_module(named.__module__)  # cloudpickle pickles by value whatever belongs to no imported module
     return named

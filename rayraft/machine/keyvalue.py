@@ -171,7 +171,7 @@ class KeyValue(HandleMembers):
         self._set(key, value)
         return value  # type: ignore[no-any-return]
 
-    # --- resharding (`rayraft.machine.parting`) -----------------------------------------------------------------------
+    # --- resharding (`rayraft.machine.sharding`) ----------------------------------------------------------------------
 
     def __rayraft_keys__(self) -> Mapping[str, Any]:
         return self._data

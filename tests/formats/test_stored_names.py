@@ -65,6 +65,16 @@ def test_names_that_readers_match_as_text_are_pickled_under_their_stored_modules
     assert pickle.dumps(external, 0).startswith(b"crayraft.coordination.replay.classes\nexternal\n")
 
 
+def test_cloudpickle_also_pickles_them_by_name_in_a_fresh_process() -> None:
+    run(
+        "import cloudpickle, pickle\n"
+        "from rayraft.machine.pickling.external_objects import Foreign\n"
+        "from rayraft.workflows.values.classes import external, known_class\n"
+        "for each in Foreign, external, known_class:\n"
+        "    assert cloudpickle.dumps(each, 5) == pickle.dumps(each, 5), each"
+    )
+
+
 def test_sealed_value_equals_the_one_that_was_pickled_under_a_stored_name() -> None:
     stored = Sealed(b"crayraft.machine.moment\nnow\n.")
     assert same(stored, Sealed(pickle.dumps(now)))

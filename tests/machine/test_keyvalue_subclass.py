@@ -12,7 +12,6 @@ import rayraft
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.code.classes import pack_class
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
-from rayraft.machine.pickling.fidelity import identity
 from rayraft.machine.sharding.moves.commands import DECIDE_MOVE
 from rayraft.machine.sharding.routes import slot_for_key
 from rayraft.sharding import resharding
@@ -165,13 +164,6 @@ def test_own_getstate_fails_the_snapshot_instead_of_omitting_an_attribute() -> N
     machine._object.log.append(threading.Lock())
     with pytest.raises(TypeError, match="cannot pickle"):
         saved(machine)
-
-
-def test_earlier_version_loads_the_keys_and_gets_the_same_digest(monkeypatch: pytest.MonkeyPatch) -> None:
-    snapshot = saved(machine := used())
-    monkeypatch.delattr(identity, "load_added_attributes")
-    copy = restored(Audited, snapshot)
-    assert (ask(copy, "scan"), copy.digest()) == ([("a", 1)], machine.digest())
 
 
 def test_log_of_an_earlier_release_replays_without_them(monkeypatch: pytest.MonkeyPatch) -> None:

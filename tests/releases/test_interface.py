@@ -18,6 +18,7 @@ Interface = dict[str, Any]
 # The changelog gives the replacement of each. Empty this list when a release replaces the stored interface.
 REMOVED = [
     "rayraft.Cluster.look_again is gone",
+    "rayraft.Cluster.protocol is gone",
     "rayraft.Cluster.reports is gone",
     "rayraft.Cluster.skip_command() does not take although_answered any longer",
     "rayraft.Cluster.skip_command() does not take without_absent any longer",
@@ -28,6 +29,13 @@ REMOVED = [
     "rayraft.formerly is gone",
     "rayraft.Progress.knows_failures is gone",
     "rayraft.Queue.knows_failures is gone",
+    "`rayraft bench --channels` is gone",
+    "`rayraft bench --no-channels` is gone",
+    "`rayraft bench --only`: the default is sequential,links,batched,pipelined,ycsb,failover, and was "
+    "sequential,links,packed,single,workload,kills",
+    "`rayraft bench quick --only`: the default is sequential,pipelined,threads,coroutines,peers,group-size,reads,"
+    "value-size,snapshots,recovery,memory,coordination,workflows,tls,gateway,imports, and was sequential,single,"
+    "callers,coroutines,peers,nodes,reads,sizes,snapshots,recovery,memory,coordination,workflows,tls,gateway,imports",
     "`rayraft call --in-parts` is gone",
     "`rayraft simulate --spread` is gone",
     "`rayraft simulate --story` is gone",

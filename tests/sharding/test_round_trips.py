@@ -16,6 +16,7 @@ from rayraft.machine.sharding.commands import (
     DESCRIBE_SHARD,
     FINISH_MOVES,
     HOLD_TABLE,
+    IDENTIFY_SHARD,
     MANIFEST,
     ROUTING_TABLE,
 )
@@ -61,6 +62,7 @@ class Shards:
         self.pauses: list[tuple[float, float]] = []  # the start of each, and its duration
         self.bytes_per_slot, self.slots, self.largest_move = bytes_per_slot, 0, 0
         self.now, self.longest_export, self.table = 0.0, 0.0, b""
+        self.manifest = b""
         self.round_trips: Counter[str] = Counter()
         self.indexed: Counter[int] = Counter()
         plan = reshard_concurrently(4, 8, lambda: self.now)
@@ -87,7 +89,12 @@ class Shards:
         if command.method == ROUTING_TABLE:
             self.table = self.table if command.is_query else command.args[1] or self.table
             return self.table
-        if command.method in (MANIFEST, READ_SEED, HOLD_TABLE):
+        if command.method == MANIFEST:
+            self.manifest = self.manifest if command.is_query else command.args[1]
+            return self.manifest
+        if command.method == IDENTIFY_SHARD:
+            return command.args
+        if command.method in (READ_SEED, HOLD_TABLE):
             return b""
         if command.method == DESCRIBE_SHARD:
             return [command.group, 4]

@@ -20,7 +20,7 @@ _EPOCH: Final = date(1970, 1, 1).toordinal()
 
 
 class Cron(NamedTuple):
-    """A cron expression and its time zone as plain data. `rayraft.coordination.cron` compiles it."""
+    """A cron expression and its time zone as plain data. `rayraft.workflows.cron` compiles it."""
 
     seconds: Sequence[int]  # sorted, like the next three
     minutes: Sequence[int]

@@ -1,15 +1,16 @@
 """The Ray cluster's record of each group, which survives a shutdown or the loss of all the group's machines.
 
-Records are kept in the Ray head's key-value store. That API is private. Without it, nothing is recorded, and callers
-rely on the nodes and their disks alone.
+Records are kept in the Ray head's key-value store. While the head is unreachable, nothing is recorded, and callers rely
+on the nodes and their disks alone.
 """
 
 from __future__ import annotations
 
 import pickle
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import Any
 
 from rayraft.errors import StorageError
 from rayraft.raft.types import NO_NODE, NodeId
@@ -20,7 +21,7 @@ from rayraft.ray.spec import NodeSpec
 from rayraft.storage.guards.identity import read_identity
 from rayraft.versions import between_versions
 
-_call_kv_store = partial(try_kv_store, namespace=NAMESPACE)
+_call_kv_store: Callable[..., Any] = partial(try_kv_store, namespace=NAMESPACE)
 
 
 @between_versions

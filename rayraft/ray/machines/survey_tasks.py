@@ -187,11 +187,10 @@ def _examine_if_installed(path: str, data_dir: str, machine: str, group: str) ->
     import importlib
 
     try:
-        installed = importlib.import_module("rayraft.ray.survey")  # every version knows this name of `disk_survey`
+        installed = importlib.import_module("rayraft.ray.machines.disk_survey")
     except ImportError:
         return any(glob.glob(f"{glob.escape(path)}/{shard}node-*/identity") for shard in ("", "shard-*/"))
-    is_older = not hasattr(installed, "examine_machine")
-    answer: Answer = installed.examine(path) if is_older else installed.examine_machine(data_dir, machine, group)
+    answer: Answer = installed.examine_machine(data_dir, machine, group)
     return answer
 
 

@@ -73,5 +73,5 @@ def test_using_an_api_alias_changes_neither_lint_warnings_nor_the_code_fingerpri
 def test_stored_source_gets_the_original_names_from_a_star_import() -> None:
     text = "from rayraft import *\nused = after_end, formerly\n"
     module = ModuleType("desks")
-    StoredSourceLoader("desks", "desks.py", Source(file="desks.py", text=text)).exec_module(module)
+    StoredSourceLoader("desks", "desks.py", Source(file="desks.py", text=text, package=False)).exec_module(module)
     assert module.used == (rayraft.on_process_exit, rayraft.renamed_from)

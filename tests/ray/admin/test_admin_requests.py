@@ -436,22 +436,36 @@ def test_rolling_restart_restores_preferred_leaders_except_those_removed_meanwhi
 
 
 class Dead(Actor):
-    def on_report(self) -> NodeReport:
+    def on_spec(self) -> NodeSpec:
         raise ActorDiedError
 
 
-def restart(group: ScriptedGroup, monkeypatch: pytest.MonkeyPatch, found: Mapping[NodeId, Actor]) -> None:
-    """End node 3 for good, as its process does. ``found`` has the actors that Ray then has."""
+class Running(Actor):
+    def on_spec(self) -> Any:
+        return SimpleNamespace(group=self.group.name)
+
+
+def restart(group: ScriptedGroup, monkeypatch: pytest.MonkeyPatch, found: Mapping[NodeId, Actor]) -> list[Actor]:
+    """End node 3 for good, as its process does. ``found`` has the actors that Ray then has. Return those replaced."""
+    replaced = []
+
+    def recreate(old: Actor, specs: list[NodeSpec]) -> dict[tuple[str, NodeId], Actor]:
+        replaced.append(old)
+        return {(group.name, 3): Actor(group, 3)}
+
+    monkeypatch.setattr(scale_and_restart, "gather", scripted_gather)
+    monkeypatch.setattr(scale_and_restart, "with_current_protocol", lambda spec: spec)
     group.actors[3] = Dead(group, 3)
     monkeypatch.setattr(scale_and_restart, "find_nodes", lambda name: dict(found))
-    scale_and_restart._restart(cast("Any", group), 3, None)
+    scale_and_restart._restart(cast("Any", group), 3, cast("Any", SimpleNamespace(recreate=recreate)))
+    return replaced
 
 
 def test_restart_does_not_wait_for_a_node_removed_meanwhile(
     group: ScriptedGroup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     group.become(voters=(1, 2))
-    restart(group, monkeypatch, {1: group.actors[1]})
+    assert restart(group, monkeypatch, {1: group.actors[1]}) == []
 
 
 def test_restart_raises_if_the_actor_was_terminated(group: ScriptedGroup, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -462,6 +476,6 @@ def test_restart_raises_if_the_actor_was_terminated(group: ScriptedGroup, monkey
 def test_node_restart_uses_the_new_actor_handle_if_the_actor_was_recreated(
     group: ScriptedGroup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    again = Actor(group, 3)
-    restart(group, monkeypatch, {3: again})
-    assert group.actors[3] is again
+    again = Running(group, 3)
+    assert restart(group, monkeypatch, {3: again}) == [again]
+    assert type(group.actors[3]) is Actor

@@ -52,8 +52,8 @@ def use(monkeypatch: pytest.MonkeyPatch) -> Callable[[Ray], Ray]:
             monkeypatch.setattr(module, "find_supervisor", ray.find_supervisor)
         monkeypatch.setattr(supervisor, "list_groups", dict)
         monkeypatch.setattr("rayraft.ray.admin.group.find_nodes", ray.find_nodes)
-        for module in ("cluster", "operate.group", "operate.actors"):
-            monkeypatch.setattr(f"rayraft.ray.{module}.gather", lambda calls, timeout_s: dict.fromkeys(calls))
+        for module in ("cluster", "group", "actors"):
+            monkeypatch.setattr(f"rayraft.ray.admin.{module}.gather", lambda calls, timeout_s: dict.fromkeys(calls))
         monkeypatch.setattr(cluster, "connect_to_ray", lambda group: None)
         monkeypatch.setattr("rayraft.ray.admin.deadlines.POLL_SECONDS", 0.0)
         monkeypatch.setattr(cluster, "actor_names", list)
