@@ -15,8 +15,9 @@ import secrets
 import struct
 import zlib
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
-from typing import BinaryIO
+from typing import Any, BinaryIO
 
 import msgspec
 
@@ -32,7 +33,7 @@ _FILE_PREFIX_STRUCT = struct.Struct(f">{len(_MAGIC)}sII")  # magic, header lengt
 _MAX_HEADER_BYTES = 256 << 20  # a longer header is damaged; it holds the class and its constructor arguments
 
 
-class BackupHeader(msgspec.Struct, frozen=True, kw_only=True):
+class BackupHeader(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The metadata of a backup. ``machine`` is pickled code: unpickle it only to restore, never to inspect."""
 
     group: str
@@ -44,6 +45,14 @@ class BackupHeader(msgspec.Struct, frozen=True, kw_only=True):
     machine: bytes  # the pickled class and its constructor arguments
     rayraft: str  # the version that wrote the backup
     snapshot_bytes: int
+    backup_id: str = ""  # random, and the same in all files of a sharded object's backup; empty up to 1.3
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Omit an empty ID, because a node sends its header to the client, and one of 1.3 rejects unknown fields."""
+        fields = msgspec.structs.asdict(self)
+        if not self.backup_id:
+            del fields["backup_id"]
+        return partial(BackupHeader, **fields), ()
 
     @property
     def meta(self) -> SnapshotMeta:

@@ -10,6 +10,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import ray
 
 from rayraft.archive.urls import url_or_path
@@ -33,15 +34,15 @@ class _BackupUnavailable(Exception):
 
 
 @deadline_from_timeout_argument
-def take_backup(cluster: GroupActors, path: str | Path, *, timeout: float) -> BackupHeader:
-    """Write a backup to a path or URL. Implements `Cluster.backup`."""
+def take_backup(cluster: GroupActors, path: str | Path, *, timeout: float, backup_id: str = "") -> BackupHeader:
+    """Write a backup to a path or URL. Implements `Cluster.backup`. The files of all shards share a ``backup_id``."""
     target = url_or_path(path)
     if isinstance(target, Path):
-        return _write_backup(cluster, target.expanduser(), timeout)
+        return _write_backup(cluster, target.expanduser(), timeout, backup_id)
     if str(path).endswith("/"):
         raise BadConfiguration(f"{target}/ is a prefix: add the name of the backup, as in {target}/monday.backup")
     with uploading_file(target) as staged:
-        return _write_backup(cluster, staged, timeout)
+        return _write_backup(cluster, staged, timeout, backup_id)
 
 
 @contextlib.contextmanager
@@ -58,7 +59,7 @@ def local_backup(source: str | Path) -> Iterator[Path]:
             yield path
 
 
-def _write_backup(cluster: GroupActors, path: Path, timeout: float) -> BackupHeader:
+def _write_backup(cluster: GroupActors, path: Path, timeout: float, backup_id: str) -> BackupHeader:
     if path.is_dir():
         raise BadConfiguration(f"{str(path)!r} is a directory: pass the path of the file to write the backup to")
     if not path.parent.is_dir():
@@ -69,7 +70,7 @@ def _write_backup(cluster: GroupActors, path: Path, timeout: float) -> BackupHea
     for node in sorted(cluster.nodes, key=lambda node: (node == leader, node)):
         try:
             return _download_backup(
-                cluster.actor(node), cluster._name, path, is_whole=not is_shard(cluster._display_name)
+                cluster.actor(node), cluster._name, path, backup_id, is_whole=not is_shard(cluster._display_name)
             )
         except _BackupUnavailable as error:
             failed[node] = error
@@ -107,7 +108,7 @@ def _read_chunks(request: Callable[[int], Any], total_bytes: int) -> Iterator[by
         yield data
 
 
-def _download_backup(actor: Any, group: str, path: Path, *, is_whole: bool) -> BackupHeader:
+def _download_backup(actor: Any, group: str, path: Path, backup_id: str, *, is_whole: bool) -> BackupHeader:
     if deadline_expired():  # before the node starts a backup whose ticket would be lost
         raise _BackupUnavailable("timed out: pass a larger timeout")
     ticket = _wait_for(actor.backup_begin.remote())
@@ -123,7 +124,7 @@ def _download_backup(actor: Any, group: str, path: Path, *, is_whole: bool) -> B
         if header.group != group and is_shard(header.group):  # the first shard of a group that was sharded online
             _wait_for(call_node(actor, "backup_accept_shard", ticket))
         with BackupWriter(path) as writer:
-            writer.write_header(header)
+            writer.write_header(msgspec.structs.replace(header, backup_id=backup_id))
             for data in _read_chunks(partial(actor.backup_read.remote, ticket), header.snapshot_bytes):
                 writer.write(data)
             return writer.commit()

@@ -46,7 +46,8 @@ def verify_complete(path: Path) -> dict[Path, BackupHeader]:
             raise single_shard_error(path, header)
         return {path: header}
     headers = {file: verify_backup(file) for file in backup_files(path)}
-    whole = object_name_of(next(iter(headers.values())).group)
+    first_file, first = next(iter(headers.items()))
+    whole = object_name_of(first.group)
     for number, (file, header) in enumerate(headers.items()):
         is_plain = len(headers) == 1 and header.group == whole
         if header.group != shard_name(whole, number) and not is_plain:
@@ -54,6 +55,11 @@ def verify_complete(path: Path) -> dict[Path, BackupHeader]:
                 f"{path} is not a single backup: {file.name} holds {header.group!r}, not "
                 f"{shard_name(whole, number)!r}. Restore a directory that contains the files of one backup under "
                 "their original names"
+            )
+        if header.backup_id != first.backup_id:
+            raise DamagedBackup(
+                f"{path} is not a single backup: {first_file.name} and {file.name} are from different backups of "
+                f"{whole!r}. Copy all files of one backup into an empty directory, and restore that"
             )
     return headers
 

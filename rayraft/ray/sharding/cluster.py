@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import secrets
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
@@ -24,6 +25,7 @@ from rayraft.machine.sharding.routing_table import Table
 from rayraft.machine.user_class import unwrap_user_class
 from rayraft.raft.types import NodeId
 from rayraft.ray.admin.actors import gather, map_concurrently
+from rayraft.ray.admin.backup import take_backup
 from rayraft.ray.admin.cluster import Cluster, Found, Passed, bound_cluster, connect, stop_supervisor
 from rayraft.ray.admin.deadlines import (
     DEFAULT_SHUTDOWN_TIMEOUT,
@@ -522,8 +524,9 @@ class ShardedCluster:
                 f"keys of {self.name!r} are moving between shards. Take the backup after resharding finishes. If it "
                 "was interrupted, call reshard again"
             )
+        back_up = partial(take_backup, timeout=to_seconds(timeout), backup_id=secrets.token_hex(16))
         with replacing_backup(path, len(self.numbers)) as files:
-            headers = self._map_shards(lambda group: group.backup(files[shard_number_of(group.name)], timeout=timeout))
+            headers = self._map_shards(lambda group: back_up(group, files[shard_number_of(group.name)]))
             if self._newest_table().version != before.version:
                 raise BadConfiguration(
                     f"keys of {self.name!r} moved between shards during the backup. Take the backup again"

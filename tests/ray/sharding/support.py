@@ -57,7 +57,7 @@ def writing(kv: Any, expected: dict[str, int]) -> Iterator[None]:
         writer.result()
 
 
-def write(path: Path, group: str) -> Path:
+def write(path: Path, group: str, backup_id: str = "") -> Path:
     store, meta = FileSnapshotStore(path.parent / "scratch"), SnapshotMeta(1, 1)
     store.save(meta, lambda stream: None)
     data = store.read(meta, 0, 1 << 20)
@@ -71,6 +71,7 @@ def write(path: Path, group: str) -> Path:
         machine=b"",
         rayraft="",
         snapshot_bytes=len(data),
+        backup_id=backup_id,
     )
     with BackupWriter(path) as writer:
         writer.write_header(header)

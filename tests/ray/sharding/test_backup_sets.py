@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 from pathlib import Path
 
 import pytest
@@ -41,6 +42,22 @@ def test_mismatched_shard_backup_files_are_rejected(tmp_path: Path, groups: tupl
     write_set(tmp_path, *groups)
     with pytest.raises(DamagedBackup, match="is not a single backup"):
         verify_complete(tmp_path)
+
+
+@pytest.mark.parametrize("ids", [("monday", "tuesday"), ("", "tuesday"), ("monday", "")])
+def test_files_from_different_backups_of_one_object_are_rejected(tmp_path: Path, ids: tuple[str, str]) -> None:
+    for number, file in enumerate(backup_files(tmp_path, 2)):
+        write(file, f"kv#{number}", ids[number])
+    with pytest.raises(DamagedBackup, match=r"shard-0-of-2\.backup and shard-1-of-2\.backup are from different"):
+        rayraft.restore(tmp_path, name="copy", data_dir=tmp_path / "copy")
+    assert not (tmp_path / "copy").exists()
+
+
+@pytest.mark.parametrize("backup_id", ["", "monday"])
+def test_pickled_header_has_the_id_field_only_if_it_is_set(tmp_path: Path, backup_id: str) -> None:
+    [header] = verify_complete(write(tmp_path / "kv.backup", "kv", backup_id)).values()
+    assert pickle.loads(pickle.dumps(header)) == header
+    assert (b"backup_id" in pickle.dumps(header)) == bool(backup_id)
 
 
 def test_sharded_backup_replaces_the_previous_one_all_or_nothing(tmp_path: Path) -> None:
