@@ -330,10 +330,8 @@ class ObjectMachine:
         results = self.query_results(packet, budget, freeze_result)
         if budget is not None:
             budget.check(results)
-        if self.observer.warnings or (self.guard is not None and self.guard.warnings):
+        if self.observer.warnings:
             warnings = [*self.observer.warnings.values()]
-            if self.guard is not None:
-                warnings.extend(self.guard.warnings.values())
             # Warnings can follow only pickled results.
             return pickle.dumps(results, PICKLE_PROTOCOL) + encode_warnings(self.tracebacks, warnings)
         return encode_results(results) + encode_tracebacks(self.tracebacks)

@@ -25,7 +25,7 @@ def pid_of(actor):
     return ray.get(actor.__ray_call__.remote(lambda _: os.getpid()))
 
 
-def test_actor_forwards_calls_once_across_its_own_restart(start_shared, caplog):
+def test_actor_forwards_calls_once_across_its_own_restart(start_shared):
     @dataclasses.dataclass
     class Receipt:
         position: int
@@ -80,8 +80,8 @@ def test_actor_forwards_calls_once_across_its_own_restart(start_shared, caplog):
     pool = ActorPool([actor, rayraft.as_actor(handle)])
     assert sorted(pool.map(lambda each, item: each.append.remote(item), range(4))) == [401, 402, 403, 404]
 
-    assert ray.get(actor.peek.remote()) in range(4)
-    assert "the query peek of Journal changes the object" in caplog.text
+    with pytest.raises(rayraft.BadCall, match="the query peek of Journal changes the object"):
+        ray.get(actor.peek.remote())
     assert ray.get([*actor.ends.remote()]) == [Receipt(0), 404]
 
     assert ray.get(actor.receipts.options(num_returns=2).remote()) == [Receipt(0), Receipt(1)]

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, TypeAlias
 import cloudpickle
 
 from rayraft.machine.api.decorators import marked_methods
-from rayraft.machine.checks.query_guard import CONTAINER_TYPES
+from rayraft.machine.checks.outline import CONTAINER_TYPES
 from rayraft.machine.code.functions import function_syntax_tree
 from rayraft.machine.hashing.content import content_digest
 from rayraft.machine.pickling.by_value import pickle_with_visitor

@@ -19,7 +19,7 @@ from typing import Any, BinaryIO, NamedTuple, TypeAlias, cast
 import msgspec
 
 from rayraft.errors import QueryAborted
-from rayraft.machine.calls import Raised, decode_call_view, decode_msgpack_call, encode_results, encode_warnings
+from rayraft.machine.calls import Raised, decode_call_view, decode_msgpack_call, encode_results
 from rayraft.machine.pickling.random_generators import reseed_global_generators
 from rayraft.machine.protocol import StateMachine
 from rayraft.machine.sharding.shard import BROADCAST_CALL, Elsewhere
@@ -346,8 +346,6 @@ class QueryRunner:
             is_last = written == len(calls)
             if is_last:
                 stream.write(RESULTS_END)
-                if queries.guard is not None and queries.guard.warnings:
-                    stream.write(encode_warnings({}, queries.guard.warnings.values()))
         if envelope is not None:
             body_size = stream.tell() - body_start
             stream.write(suffix)

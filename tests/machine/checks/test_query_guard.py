@@ -1,8 +1,7 @@
-"""A query changes the object. The change is undone, no answer shows it, and the query is named."""
+"""A query changes the object. The change is undone, no answer shows it, and a write is refused."""
 
 from __future__ import annotations
 
-import logging
 from collections import defaultdict
 from functools import cached_property
 from typing import Any
@@ -10,6 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from rayraft.errors import BadCall
 from rayraft.machine.api.decorators import command, query
 from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.checks import query_guard
@@ -73,9 +73,6 @@ class Votes:
 CALLS: list[tuple[str, tuple[Any, ...], Any]] = [
     ("votes_for", ("bob",), 0),
     ("votes_at", ("there", "bob"), 0),
-    ("ticket", (), 1),
-    ("remember", ("x",), ["x"]),
-    ("see", ("x",), 1),
 ]
 
 
@@ -88,27 +85,38 @@ def used(machine: ObjectMachine) -> ObjectMachine:
     return machine
 
 
-@pytest.mark.parametrize(
-    ("name", "args", "result", "large"),
-    [(*call, large) for call in CALLS for large in (False, True) if not large or call[0] not in ("votes_at", "see")],
-)
-def test_mutation_by_a_query_is_rolled_back_and_invisible_to_later_calls(
-    name: str, args: tuple[Any, ...], result: Any, large: bool, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("large", [False, True])
+@pytest.mark.parametrize(("name", "args", "result"), CALLS)
+def test_lookup_in_a_defaultdict_is_rolled_back_and_invisible_to_later_calls(
+    name: str, args: tuple[Any, ...], result: Any, large: bool
 ) -> None:
     machine = used(ObjectMachine(Votes))
     if large:
         run(machine, "fill", 2 * query_guard.SMALL_STATE_ITEMS)
     before = machine.digest()
-    with caplog.at_level(logging.WARNING):
-        for _ in range(5):
-            assert ask(machine, name, *args) == result
-            assert machine.digest() == before
+    for _ in range(5):
+        assert ask(machine, name, *args) == result
+        assert machine.digest() == before
     packet = pack_calls([encode_call(name, args, {})] * 3)
     assert [unwrap_result(answer) for answer in decode_results(machine.query(packet))] == [result] * 3
     assert machine.digest() == before
-    assert [record.getMessage().split(" changes")[0] for record in caplog.records] == [f"the query {name} of Votes"]
     run(machine, "vote", "bob")
     assert ask(machine, "votes_for", "bob") == 1
+
+
+@pytest.mark.parametrize("large", [False, True])
+@pytest.mark.parametrize(("name", "args"), [("ticket", ()), ("remember", ("x",)), ("see", ("x",))])
+def test_query_that_writes_is_refused_and_rolled_back(name: str, args: tuple[Any, ...], large: bool) -> None:
+    machine = used(ObjectMachine(Votes))
+    if large:
+        run(machine, "fill", 2 * query_guard.SMALL_STATE_ITEMS)
+    before = machine.digest()
+    for _ in range(5):
+        with pytest.raises(BadCall, match=f"the query {name} of Votes changes the object .*@rayraft.command"):
+            ask(machine, name, *args)
+        assert machine.digest() == before
+    packet = pack_calls([encode_call(name, args, {}), encode_call("total", (), {})])
+    assert unwrap_result(decode_results(machine.query(packet))[1]) == ask(machine, "total")
 
 
 def test_mutation_by_a_query_that_raises_is_rolled_back() -> None:
@@ -185,9 +193,8 @@ def test_query_may_mutate_attributes_excluded_by_getstate(caplog: pytest.LogCapt
     for _ in range(query_guard.INITIAL_FULLY_CHECKED_CALLS + 1):
         ask(machine, "look_up", "x")
     before = machine.digest()
-    ask(machine, "look_up", "y")
+    assert ask(machine, "look_up", "y") == 0
     assert machine.digest() == before
-    assert ["look_up" in record.getMessage() for record in caplog.records] == [True]
 
 
 # --- cached properties ------------------------------------------------------------------------------------------------
@@ -350,4 +357,6 @@ def test_query_of_plain_attributes_is_checked_without_saving_the_object() -> Non
     machine = ObjectMachine(Total)
     saves = type(machine._object).saves
     assert (ask(machine, "read"), type(machine._object).saves) == (7, saves)
-    assert (ask(machine, "read", True), ask(machine, "read")) == (8, 7)
+    with pytest.raises(BadCall, match="changes the object"):
+        ask(machine, "read", True)
+    assert ask(machine, "read") == 7

@@ -15,7 +15,7 @@ from typing import Any
 import cloudpickle
 import pytest
 
-from rayraft.errors import UpgradeFailed
+from rayraft.errors import BadCall, UpgradeFailed
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.code import canonical, compatibility, former_names
@@ -427,7 +427,8 @@ def test_rolling_back_a_mutating_query_after_an_upgrade_leaves_the_state_digest_
     with group.on_node():
         run(machine, "enable")
         digest = machine.digest()
-        ask(machine, "mutate")  # the guard undoes it
+        with pytest.raises(BadCall, match="changes the object"):
+            ask(machine, "mutate")
         assert machine.digest() == digest
     group.restart()
 

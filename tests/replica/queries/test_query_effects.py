@@ -10,7 +10,6 @@ import numpy as np
 import pytest
 
 import rayraft
-from rayraft.machine.calls import warn_once
 from rayraft.machine.wire.requests import Consistency
 from tests.replica.queries.test_query_runner import forking
 from tests.replica.support import Caller, Group, ask, result_of
@@ -51,13 +50,11 @@ def test_forked_queries_draw_different_numbers(monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.parametrize("slow", ["", "advance"])
-def test_caller_is_warned_once_about_an_undone_change(slow: str, caplog: pytest.LogCaptureFixture) -> None:
-    warn_once.cache_clear()
+def test_query_that_writes_is_refused(slow: str) -> None:
     with forking(Reader, slow=slow) as (_, reader):
         for _ in range(2):
-            assert reader.advance() == 1
-            [warning] = [record.getMessage() for record in caplog.records if record.funcName == "warn_once"]
-            assert "the query advance of Reader changes the object (position)" in warning
+            with pytest.raises(rayraft.BadCall, match=r"the query advance of Reader changes the object \(position\)"):
+                reader.advance()
 
 
 def read_clock(group: Group, node: int) -> Any:
