@@ -416,7 +416,7 @@ class QueryGuard:
         changed = self._changed_state_attributes(shallow, outline)
         if copy is None:
             return changed
-        pickled = self._pickle_state(shallow, 2 * len(copy) + SMALL_STATE_BYTES)
+        pickled = self._pickle_state(shallow, 2 * MUTATING_QUERY_SIZE_MULTIPLIER * SMALL_STATE_BYTES)
         if pickled == copy:
             return []
         if pickled is None:  # it has grown, or has gained something like a connection
