@@ -118,6 +118,7 @@ class Instance:
         """Run ``__init__``, unless there already is a state."""
         if not self.is_blank:
             return
+        self.rows.kept.enable(not self.is_built_in)
         with APPLY_CONTEXT.during_init(), self.rows.writable():
             before = background_work()
             self.obj = self.constructor()

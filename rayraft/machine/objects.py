@@ -71,11 +71,12 @@ from rayraft.machine.timer_calls import FIRE_TIMER_COMMAND, TimerCalls
 from rayraft.machine.upgrades import Upgrades
 from rayraft.machine.user_code import UserCall
 from rayraft.machine.wire.large_results import CALLS_PER_SIZE_CHECK, ResultSizeBudget, UncopiedResult
-from rayraft.machine.wire.requests import GUARD_RULES, pack_calls, view_calls
+from rayraft.machine.wire.requests import GUARD_RULES, KEPT_VALUE_RULES, pack_calls, view_calls
 from rayraft.util.buffers import LARGE_BYTES
 
 UPGRADE_COMMAND = "__rayraft_upgrade__"  # replaces the class; user commands cannot start with an underscore
 MAX_TRACEBACKS = 16  # errors per packet that include a traceback
+_FORGOTTEN: Any = None
 _CLOCK_NOT_READ = 0  # `QUERY_TIME.reading` until a query of the packet asks for the time
 
 
@@ -204,6 +205,7 @@ class ObjectMachine:
         """Bind the command and query tables to the object in place, so calls after a rollback see the new object."""
         self._object = self.instance.obj
         self.services.owner = self._object
+        self.rows.kept.settle(self._object)
         self._commands.clear()
         self._queries.clear()
         self._commands |= self.mover.bind(self._object, self.instance.loaded_class.names)
@@ -283,6 +285,7 @@ class ObjectMachine:
         if self.guard is not None:  # it is a user's class
             self.guard.invalidate()  # what it remembers of the state is about to be outdated
             APPLY_CONTEXT.thread = threading.get_ident()
+            self.rows.kept.enable(APPLY_CONTEXT.rules >= KEPT_VALUE_RULES)
         services = self.services
         rows = self.rows
         # Let the commands reach the services and change their DiskDicts.
@@ -449,7 +452,7 @@ class ObjectMachine:
         """
         tracebacks: dict[int, str] = {}
         self.tracebacks = tracebacks
-        open_values = self.rows.open_values
+        open_values, keeping_tables = self.rows.open_values, self.rows.kept.tables
         for call in calls:  # the hot loop: keep per-packet work out of it
             try:
                 if type(call) is list and call and call[0] in methods:  # the common form, [method, *args]
@@ -480,14 +483,23 @@ class ObjectMachine:
                 results.append(raised)
                 if frames:
                     tracebacks[index] = frames + format_summary(error, raised)
-            if open_values:  # values from DiskDicts, which the command may have changed in place
-                self._store_open_values(results)
+            # Values from DiskDicts, which the command may have changed in place.
+            if open_values or (keeping_tables and methods is self._commands):
+                result = args = kwargs = _FORGOTTEN  # they would count as references to those values
+                self._store_open_values(results, call)
         return results
 
-    def _store_open_values(self, results: list[Any]) -> None:
+    def _store_open_values(self, results: list[Any], call: Any) -> None:
         """Store what the last command has changed in place. If that fails, the error replaces the command's result."""
+        kept = self.rows.kept
         try:
-            self.rows.store_open_values()
+            if kept.tables:
+                kept.open_all()
+            try:
+                self.rows.store_open_values()
+            finally:
+                if kept.tables:
+                    kept.settle_after_command(self._object, call)
         except RowFault:
             raise
         except BaseException as error:

@@ -42,9 +42,9 @@ class DiskDict(MutableMapping[Key, Value]):
     A key is a str, bytes, int, float, None or a tuple of those, of up to 64 KiB. A value is anything picklable, of up
     to 64 MiB. Other keys and values raise TypeError or ValueError.
 
-    A value that a command changes in place, as in ``self.seen[url].append(x)``, is stored when the command ends. After
-    that, other references to the value are independent copies, so keep a key in an attribute rather than its value. A
-    query that writes raises BadCall. Create a DiskDict in ``__init__`` or in a command, not as a class attribute.
+    A value that a command changes in place, as in ``self.seen[url].append(x)``, is stored when the command ends. So is
+    a change through an attribute that refers to the value. A query that writes raises BadCall. Create a DiskDict in
+    ``__init__`` or in a command, not as a class attribute.
 
     Outside a group, such as in a test of the plain class, the items are in memory.
     """
@@ -239,8 +239,13 @@ class DiskDict(MutableMapping[Key, Value]):
     def __reduce__(self) -> tuple[Any, ...]:
         """In a pickle of the node's state, refer to the rows. Anywhere else, such as in a result, include the items."""
         if isinstance(self._table, StoredTable) and is_dumping_state():
-            return _attach, (self._table.saved(),)
+            return _attach, (self._table.saved(),), self._table.kept or None
         return DiskDict, (), None, None, iter(self.items())
+
+    def __setstate__(self, kept: dict[bytes, Any]) -> None:
+        """Take the values that the rest of the unpickled state refers to."""
+        assert isinstance(self._table, StoredTable)
+        self._table.keep(kept)
 
     def __rayraft_digest__(self) -> tuple[int, int]:
         return self._table.length, self._table.hash

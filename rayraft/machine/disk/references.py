@@ -11,20 +11,14 @@ import re
 import sys
 import weakref
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Callable
+from collections.abc import Iterator
 from decimal import Decimal
 from enum import Enum, IntEnum
 from functools import cache
-from types import BuiltinFunctionType, FunctionType
+from types import BuiltinFunctionType, FunctionType, ModuleType
 from typing import Any
 from uuid import UUID
 
-from rayraft.machine.disk.values import MAX_VALUE_BYTES, record_hash
-
-log = logging.getLogger("rayraft")
-# The watch looks for values that nothing refers to after this many new ones, and keeps at most so many others.
-NEW_WATCHED_VALUES, NEW_WATCHED_BYTES = 128, 4 << 20
-MAX_WATCHED_VALUES, MAX_WATCHED_BYTES = 1024, MAX_VALUE_BYTES + (1 << 20)
 _CONSTANT_TYPES = frozenset(
     {bool, bytes, complex, float, int, str, type(None), BuiltinFunctionType, FunctionType, Decimal, UUID}
     | {datetime.date, datetime.datetime, datetime.time, datetime.timedelta, datetime.timezone}
@@ -152,48 +146,48 @@ def _is_written_in_python(cls: type) -> bool:
     return "__slots__" in members or "__dict__" in members or cls.__basicsize__ == cls.__mro__[1].__basicsize__
 
 
-class AliasWatch:
-    """Warns when a value is changed through a reference that has outlived its command, as in ``self.last.append(x)``.
+def shared_parts(holders: list[Any]) -> set[int]:
+    """Return the IDs of the parts of ``holders`` that can also be reached without them."""
+    parts, expected, _ = _mutable_parts((holders,))
+    exempt = {id(holders), *map(id, holders)}
+    parts.append([])  # as in `sharing`
+    counts = [*map(sys.getrefcount, parts)]
+    referenced = [
+        part
+        for part, count in zip(parts, counts, strict=True)
+        if count - counts[-1] > expected[id(part)] and id(part) not in exempt
+    ]
+    return set(_mutable_parts((referenced,))[1]) - {id(referenced)}
 
-    Such a change cannot be stored or refused: only a search of the whole state would find the reference on all nodes
-    alike. The watch is local to a node, never affects the state, and covers a bounded number of values.
-    """
 
-    def __init__(self) -> None:
-        self._watched: dict[bytes, tuple[Any, int, int]] = {}  # by row: the value, and its record's hash and size
-        self._values_left, self._bytes_left = NEW_WATCHED_VALUES, NEW_WATCHED_BYTES
-        self._has_warned = False
+def changeable_parts(value: Any) -> set[int]:
+    """Return the IDs of the parts through which a value can change."""
+    parts, references, _ = _mutable_parts((value,))
+    fixed = set()
+    for part in parts:
+        if type(part) is object or issubclass(type(part), (tuple, frozenset)):
+            fixed.add(id(part))
+        elif getattr(getattr(type(part), "__dataclass_params__", None), "frozen", False):
+            fixed.add(id(part))
+            fixed.add(id(getattr(part, "__dict__", None)))
+    return references.keys() - fixed
 
-    def add(self, row_key: bytes, value: Any, record: bytes) -> None:
-        if self._has_warned:
-            return
-        if self._values_left <= 0 or self._bytes_left <= 0:
-            self._forget_unshared_values()
-        hashed, earlier = record_hash(record), self._watched.get(row_key)
-        if earlier is not None and earlier[1] == hashed and (earlier[0] is value or sharing(earlier) > Sharing.UNKNOWN):
-            return  # a command that only reads the row does not end the watch
-        self._watched[row_key] = value, hashed, len(record)
-        self._values_left, self._bytes_left = self._values_left - 1, self._bytes_left - len(record)
 
-    def _forget_unshared_values(self) -> None:
-        watched, size = self._watched, 0
-        holders = Counter(id(entry[0]) for entry in watched.values())
-        found = {key: sharing(entry, holders[id(entry[0])]) for key, entry in watched.items()}
-        self._watched = {}
-        for key in sorted(found, key=found.__getitem__, reverse=True)[:MAX_WATCHED_VALUES]:  # the oldest come first
-            if found[key] > Sharing.UNKNOWN and size + watched[key][2] <= MAX_WATCHED_BYTES:
-                self._watched[key], size = watched[key], size + watched[key][2]
-        # The kept values are examined again only after as many new ones, which keeps the total time linear.
-        self._values_left, self._bytes_left = NEW_WATCHED_VALUES + len(self._watched), NEW_WATCHED_BYTES + size
-
-    def check(self, row_key: bytes, record: bytes, has_changed: Callable[[bytes, Any, bytes], bool]) -> None:
-        """Call this when a row is read, which is when a dict would behave differently."""
-        value, hashed, _ = self._watched.get(row_key, (None, None, 0))
-        if value is not None and hashed == record_hash(record) and has_changed(row_key, value, record):
-            self._has_warned, self._watched = True, {}
-            log.warning(
-                "a %s from a DiskDict was changed through a reference that an earlier command kept, for example in an "
-                "attribute. That reference is a copy, so the DiskDict does not have the change. Keep the key instead, "
-                "and look the value up in each command",
-                type(value).__name__,
-            )
+def reachable_parts(root: Any) -> Iterator[Any]:
+    """Yield the objects that ``root`` leads to, nearest first. This includes DiskDicts, but nothing inside them."""
+    constants = _constant_types()
+    seen: set[int] = set()
+    level = [root]
+    while level:
+        transparent, in_arrays = list[Any](), list[Any]()
+        for part in level:
+            cls = type(part)
+            if cls in constants or id(part) in seen or issubclass(cls, (ModuleType, logging.Logger)):
+                continue
+            seen.add(id(part))
+            yield part
+            kind = _Kind.TRANSPARENT if cls in _TRANSPARENT_TYPES else _kind_of(cls)
+            if kind is not _Kind.CONSTANT and kind is not _Kind.OPAQUE and not hasattr(cls, "_is_disk_dict"):
+                transparent.append(part)
+                in_arrays += _array_parts(part) if kind is _Kind.ARRAY else ()
+        level = gc.get_referents(*transparent) + in_arrays

@@ -22,7 +22,8 @@ from typing import Any, Final, NamedTuple, Protocol, cast
 from sortedcontainers import SortedList
 
 from rayraft.errors import StorageError
-from rayraft.machine.disk.references import AliasWatch, sharing
+from rayraft.machine.disk.kept_values import KeptValues
+from rayraft.machine.disk.references import sharing
 
 FLUSH_BYTES = 256 << 10  # the engine takes this much in about a millisecond
 MAX_BUFFER_BYTES = 32 << 20  # beyond this, the node stops applying entries until the engine has caught up
@@ -165,7 +166,7 @@ class RowStore:
         self.version = 0  # grows with every write, so that readers can tell whether a row they have read may be stale
         # The mutable values that the running command holds, by row, each with the function that stores it.
         self.open_values: dict[bytes, tuple[Any, StoreValue]] = {}
-        self.aliases = AliasWatch()  # warns of changes to a value after the command that opened it has ended
+        self.kept = KeptValues()  # the values that the object still refers to after their command
         # For resharding. The first gets a row's key before a command changes its value, and may raise. The second gets
         # the key, the new row and the old row of every change, including a rollback.
         self.check_write: Callable[..., bool] | None = None
@@ -531,9 +532,7 @@ class RowStore:
         self._tables = set(saved.tables)
         self._replace_buffer(saved.buffer)
         self.version += 1
-        # Both of these tracked the rows that were just replaced.
-        self.aliases = AliasWatch()
-        self.on_write = None
+        self.on_write = None  # it tracked the rows that were just replaced
 
     def detach_engine(self) -> None:
         """Make every use of the engine a fault. A forked child has neither its files nor its threads."""

@@ -153,11 +153,23 @@ class StoredTable:
 
     1. ``length`` and ``hash`` describe the rows.
     2. Within a command, a row's mutable value is always the same object, and it is stored again when the command ends.
-       No value is kept between commands, so a node that has just loaded a snapshot behaves like any other.
+       Only the ``kept`` values outlive a command. Snapshots have them, so a restarted node behaves like any other.
     3. There are no rows outside ``[_low, _high)``. Scans start there, to skip the deletions at the ends of a queue.
     """
 
-    __slots__ = ("__weakref__", "_classes", "_high", "_low", "_number", "_prefix", "_rows", "_seen", "hash", "length")
+    __slots__ = (
+        "__weakref__",
+        "_classes",
+        "_high",
+        "_low",
+        "_number",
+        "_prefix",
+        "_rows",
+        "_seen",
+        "hash",
+        "kept",
+        "length",
+    )
 
     def __init__(self, rows: RowStore, saved: SavedTable) -> None:
         self._rows = rows
@@ -165,6 +177,7 @@ class StoredTable:
         self._prefix = self._low = table_prefix(saved.number)
         self._high = table_prefix(saved.number + 1)
         self._seen = b"", b"", -1  # the row that a scan last yielded: its key, its record and the store's version
+        self.kept: dict[bytes, Any] = {}  # by row; see `rayraft.machine.disk.kept_values`
         rows.add_table_user(self, saved.number)
 
     @classmethod
@@ -245,6 +258,9 @@ class StoredTable:
         rows = self._rows
         if row_key in rows.open_values:
             return rows.open_values[row_key][0]
+        if row_key in self.kept and rows.is_writable:  # a query gets a copy, like that of any other row
+            rows.open_value(row_key, self.kept[row_key], self._store_changes, len(record))
+            return self.kept[row_key]
         try:
             value = decode_record(record, self._classes)
         except (TypeError, AttributeError) as error:  # other errors may depend on the node, and keep their type
@@ -253,20 +269,18 @@ class StoredTable:
                 f"the value at {_format_key(row_key)} cannot be unpickled: {error}. Fix its class, overwrite it, or "
                 "remove it with del"
             ) from error
-        if type(value) not in IMMUTABLE_TYPES:
-            rows.aliases.check(row_key, record, self._has_changed)
-            if rows.is_writable:
-                rows.open_value(row_key, value, self._store_changes, len(record))
+        if type(value) not in IMMUTABLE_TYPES and rows.is_writable:
+            rows.open_value(row_key, value, self._store_changes, len(record))
         return value
 
-    def _has_changed(self, row_key: bytes, value: Any, record: bytes) -> bool:
-        classes = list(self._classes)
-        try:
-            return not is_pickled_in(record, value, classes) and record_hash(record) != record_hash(
-                encode_record(row_key[TABLE_PREFIX_BYTES:], value, classes)
-            )
-        except Exception:
-            return True
+    def keep(self, values: dict[bytes, Any]) -> None:
+        """Hold on to values, by row, until `KeptValues.settle` finds that the object does not refer to them."""
+        self.kept.update(values)
+        self._rows.kept.tables.add(self)
+
+    def open_kept_values(self) -> None:
+        for row_key, value in self.kept.items():
+            self._rows.open_values.setdefault(row_key, (value, self._store_new))
 
     def _store_changes(self, row_key: bytes, value: Any, *, is_new: bool = False) -> None:
         """Store an open value again. ``is_new`` means that the running command has assigned it.
@@ -276,6 +290,7 @@ class StoredTable:
         """
         if not is_new and self._number <= _LOADING.last_table:
             return
+        self.kept.pop(row_key, None)  # if it cannot be stored, only this command fails
         record = old = self._rows.get(row_key)
         try:
             if not (is_new and record and is_pickled_in(record, value, self._classes)):
@@ -287,7 +302,9 @@ class StoredTable:
             ) from error
         if record != old:
             self._write(row_key, record, old)
-        self._rows.aliases.add(row_key, value, record)
+        is_released = row_key in self._rows.open_values  # before its command ends, because nothing refers to it
+        if self._rows.kept.is_enabled and not is_released:
+            self.keep({row_key: value})
 
     def _store_new(self, row_key: bytes, value: Any) -> None:
         self._store_changes(row_key, value, is_new=True)
@@ -298,6 +315,8 @@ class StoredTable:
             raise BadCall(_READ_ONLY_MESSAGE)
         record = encode_record(key, value, self._classes)
         self._write(row_key, record, rows.get(row_key))
+        if self.kept:
+            self.kept.pop(row_key, None)
         if type(value) not in IMMUTABLE_TYPES:
             rows.open_value(row_key, value, self._store_new, len(record))
         elif rows.open_values:
@@ -327,6 +346,8 @@ class StoredTable:
         self.hash = (self.hash + sum_of_hashes(records.values()) - sum_of_hashes(filter(None, old))) % _HASH_MODULUS
         self._low, self._high = min(self._low, min(records)), max(self._high, max(records) + b"\0")
         self._rows.put_many(records, old)
+        for row_key in records if self.kept else ():
+            self.kept.pop(row_key, None)
 
     def _has_same_content(self, row_key: bytes, record: bytes, old: bytes | None) -> bool:
         """Return whether two hashes differ only because ``old`` was written with other versions."""
@@ -376,6 +397,8 @@ class StoredTable:
             return MISSING
         value = read(row_key, old)
         rows.open_values.pop(row_key, None)
+        if self.kept:
+            self.kept.pop(row_key, None)
         self.length, self.hash = self.length - 1, (self.hash - record_hash(old)) % _HASH_MODULUS
         rows.put(row_key, None, old)
         return value
@@ -408,4 +431,5 @@ class StoredTable:
         opened = self._rows.open_values
         for row_key in [row_key for row_key in opened if row_key.startswith(self._prefix)]:
             del opened[row_key]
+        self.kept.clear()
         return StoredTable.new(self._rows)  # the next snapshot deletes the old rows

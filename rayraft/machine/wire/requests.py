@@ -37,6 +37,7 @@ ACTOR_RULES = 3  # commands may have guards and idempotency keys, and be corouti
 GUARD_RULES = 4  # a guard sees its command's clock, and its verdict is one of the entry's outcomes
 KEY_RULES = 4  # a batch takes one place among the idempotency keys, and a guard that raises does not use up a key
 EXIT_RULES = 4  # a command gets BadCall if it calls Ray to end its process, or if asyncio finds no task or loop
+KEPT_VALUE_RULES = 5  # a change through a kept reference to a `DiskDict` value is stored
 LATEST_RULES = 5
 RequestKey: TypeAlias = tuple[int, int]  # (session, number)
 

@@ -14,9 +14,8 @@ import pytest
 import rayraft
 from rayraft import DiskDict
 from rayraft.machine.calls import encode_call
-from rayraft.machine.disk import disk_dict, references, rows
+from rayraft.machine.disk import disk_dict, rows
 from rayraft.machine.disk.references import Sharing, sharing
-from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.wire.requests import CommandBatch, encode_batch, encode_timer_request
 from rayraft.raft.types import Entry, EntryKind
@@ -94,7 +93,6 @@ def test_scanning_or_copying_a_disk_dict_uses_bounded_memory(
     size, count, database = 50_000, 60, StateDatabase(tmp_path)
     monkeypatch.setattr(rows, "MAX_OPEN_BYTES", size)
     monkeypatch.setattr(disk_dict, "COPY_BATCH_BYTES", size)
-    monkeypatch.setattr(references, "NEW_WATCHED_BYTES", size)
     monkeypatch.setattr("rayraft.storage.state.state_db.MAX_PAGE_BYTES", size)
     machine = on_engine(Store, engine=database)
     try:
@@ -179,35 +177,6 @@ def test_command_waits_for_a_busy_storage_engine_instead_of_overfilling_the_writ
     machine = on_engine(Store, engine=SlowEngine(busy_chance=1))
     run(machine, "do", lambda self: len(DiskDict((number, bytes(100_000)) for number in range(50))))
     assert machine.rows.buffered_bytes < 1_500_000
-
-
-def write_others(machine: ObjectMachine, size: int, count: int) -> None:
-    for number in range(count):
-        run(machine, "do", lambda self, number=number: self.items.update({number: [bytes(size)]}))
-
-
-@pytest.mark.parametrize("size", [1, 5_000_000])
-@pytest.mark.parametrize("meanwhile", ["nothing", "a read", "many writes", "large writes"])
-def test_mutation_through_a_retained_nested_reference_logs_a_warning(
-    size: int, meanwhile: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    def begin(self: Store) -> None:
-        self.items["order"] = {"note": numpy.zeros(size, "u1"), "lines": []}
-        self.kept = self.items["order"]["lines"]
-
-    def count(self: Store) -> int:
-        return len(self.items["order"]["lines"])
-
-    machine = on_engine(Store)
-    run(machine, "do", begin)
-    if meanwhile == "a read":
-        assert run(machine, "do", count) == 0
-    elif meanwhile != "nothing":
-        write_others(machine, *((1, 140) if meanwhile == "many writes" else (3_000_000, 4)))
-    assert not caplog.text
-    run(machine, "do", lambda self: self.kept.append("tea"))
-    assert run(machine, "do", count) == 0
-    assert "was changed through a reference" in caplog.text
 
 
 @pytest.mark.parametrize("limits_iteration", [False, True])

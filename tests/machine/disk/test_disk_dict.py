@@ -138,21 +138,6 @@ def test_a_value_that_cannot_be_unpickled_can_be_deleted(
     assert ask(machine, "all") == {"a": [1]}
 
 
-def test_mutation_through_a_stale_reference_is_logged_and_not_stored(
-    machine: ObjectMachine, caplog: pytest.LogCaptureFixture
-) -> None:
-    for number in range(300):
-        run(machine, "do", lambda self, number=number: self.seen.update({number: [number]}))
-    assert ask(machine, "look", lambda self: self.seen["a"]) == [1]
-    assert not caplog.text, "keeping a reference is harmless"
-    other = restarted(machine, Crawl)
-    for each in (machine, other):
-        run(each, "do", lambda self: self.last.append(2))
-        assert ask(each, "look", lambda self: (self.seen["a"], self.last)) == ([1], [1, 2])
-    assert caplog.text.count("the DiskDict does not have the change") == 1
-    assert machine.digest() == other.digest()
-
-
 def test_values_evicted_from_memory_during_a_command_keep_their_in_place_changes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
