@@ -22,6 +22,7 @@ LAYER_OF_READER = {
     "formats.initial_class": "ray",
     "formats.keyvalue_1": "machine",
     "formats.moves": "machine",
+    "formats.reload_triggers": "machine",
     "formats.step_keys": "workflows",
 }
 MAY_IMPORT = {

@@ -63,6 +63,7 @@ from rayraft.machine.pickling.unpickling import (
 )
 from rayraft.machine.sharding import commands as shard_commands
 from rayraft.machine.sharding.attributes.commands import AttributeCommands
+from rayraft.machine.sharding.attributes.inspection import ShardInspector
 from rayraft.machine.sharding.attributes.reloading import ObjectReloader
 from rayraft.machine.sharding.moves.commands import READ_PAGE, Mover
 from rayraft.machine.sharding.shard import BROADCAST_CALL, STALE_BROADCAST_CALL, raise_wrong_shard
@@ -128,8 +129,9 @@ class ObjectMachine:
 
         # The parts that act on the instance.
         self.reloader = ObjectReloader(instance.roll_back_to)
-        self.mover = Mover(self.services, self.rows, instance.initial_rows, self.reloader)
-        self.attributes = AttributeCommands(instance, self.mover)
+        inspector = ShardInspector(instance)
+        self.mover = Mover(self.services, self.rows, instance.initial_rows, self.reloader, inspector)
+        self.attributes = AttributeCommands(instance, self.mover, inspector)
         self.upgrades = Upgrades(instance, self.mover)
         self.timer_calls = TimerCalls(instance, self.mover, self._record_timer_error)
         self.guarded_calls = GuardedCalls(instance, self.decode_packet_calls, self._run_guards)

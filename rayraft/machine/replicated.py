@@ -10,6 +10,7 @@ from typing import Any, BinaryIO
 
 import msgspec
 
+from rayraft.formats.reload_triggers import triggers_to_log
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.archive_state import ArchiveState, Attach, decode_control
 from rayraft.machine.calls import as_pickled_results, encode_call, encode_tracebacks, encode_warnings, view_if_large
@@ -22,7 +23,6 @@ from rayraft.machine.pickling.recursion import set_recursion_headroom
 from rayraft.machine.pickling.yielding_reader import contains_bytes
 from rayraft.machine.protocol import CommandTarget, MachineDescription, QueryTarget
 from rayraft.machine.sessions import SessionTable
-from rayraft.machine.sharding.attributes.derived import triggers_to_log
 from rayraft.machine.sharding.shard import Elsewhere, encode_broadcast
 from rayraft.machine.wire.fragments import Reassembly
 from rayraft.machine.wire.requests import (

@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from rayraft.machine.outcomes import ExecutionRecord
 from rayraft.machine.protocol import StateMachine
-from rayraft.machine.wire.requests import LATEST_RULES, CommandBatch, Fragment
+from rayraft.machine.wire.requests import LATEST_RULES, RESHARD_RULES, CommandBatch, Fragment
 from rayraft.raft.raft import Raft
 from rayraft.raft.types import EntryKind
 from rayraft.replica.faults.health import StateHealth
@@ -120,7 +120,7 @@ class LogTime:
             seconds_since_now = self._clock() - now
             wall_time = int((wall_seconds - seconds_since_now) * 1000)
         reload_triggers = None
-        if machine.services.shard.is_resharding:
+        if machine.services.shard.is_resharding and rules < RESHARD_RULES:
             reload_triggers = machine.reload_triggers()
         seed = b""
         if has_user_class:

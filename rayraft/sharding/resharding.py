@@ -16,7 +16,7 @@ from rayraft.machine.sharding.commands import ASSIGN_SHARD, FINISH_MOVES, HOLD_T
 from rayraft.machine.sharding.moves.commands import PREPARE_RESHARD, Readiness, decode_readiness
 from rayraft.machine.sharding.routes import HASH_SLOT_COUNT
 from rayraft.machine.sharding.routing_table import Table, decode_table, encode_table
-from rayraft.sharding.attributes import attribute_obstacle, seed_shard, survey_shards
+from rayraft.sharding.attributes import attribute_obstacle, seed_shard, sharing_obstacle, survey_shards
 from rayraft.sharding.manifest import (
     NewId,
     ensure_manifest,
@@ -237,13 +237,17 @@ def _growth(transfer: Transfer, timer: CommandTimer) -> float:
 
 
 def _check_class(table: Table, groups: int) -> Steps[str]:
-    """Return why the class or its attributes rule out ``groups`` shards. Only queries are sent."""
+    """Return why the class, its attributes or its rows rule out ``groups`` shards. Only queries are sent."""
     for _ in range(MAX_SURVEYS):
         surveys = yield from survey_shards(range(len(table.joined)))
         if not (obstacle := surveys[0].obstacle or attribute_obstacle(surveys, groups)):
             break
     is_new = table.settled and table.groups != groups  # otherwise it resumes or rolls back as far as it can
-    return obstacle or (_timer_obstacle(surveys, groups) if is_new else "")
+    if not obstacle and is_new:
+        obstacle = _timer_obstacle(surveys, groups)
+    if not obstacle and table.move is None:  # otherwise that move must end first, and each move checks its own rows
+        obstacle = yield from sharing_obstacle(surveys, table.resized(groups))
+    return obstacle
 
 
 def _timer_obstacle(surveys: Sequence[AttributeSurvey], groups: int) -> str:

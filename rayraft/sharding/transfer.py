@@ -29,7 +29,7 @@ from rayraft.machine.sharding.moves.commands import (
 from rayraft.machine.sharding.moves.definitions import MIXED_CLASSES_ADVICE
 from rayraft.machine.sharding.moves.state import ABORTED, DELETING, DISCARDING, RECEIVED, RECEIVING, SENDING, Tally
 from rayraft.machine.sharding.routing_table import Move, Table
-from rayraft.sharding.attributes import hand_over_attributes, seed_shard
+from rayraft.sharding.attributes import check_source, hand_over_attributes, seed_shard
 from rayraft.sharding.operations import CommandTimer, ShardCommand, Steps
 
 INDEX_BATCH_KEYS: Final = 2_000  # keys; blocks a shard for a few milliseconds
@@ -103,7 +103,7 @@ class Transfer:
                 )
                 if not is_seeded:
                     return (yield from self._decide(None, ""))
-            target = yield from self._copy(source)
+            target = yield from self._copy(source, table)
             is_complete = target.phase == RECEIVED
             if is_complete and move.source not in owners:
                 # A target that has all rows accepts fragments only under the next move's number.
@@ -115,7 +115,7 @@ class Transfer:
             return (yield from self._decide(None, ""))
         return (yield from self._decide(target.receipt, "", _rows_to_delete(target)))
 
-    def _copy(self, source: MoveStatus) -> Steps[MoveStatus]:
+    def _copy(self, source: MoveStatus, table: Table) -> Steps[MoveStatus]:
         """Send pages until the target has them all, or the move is decided. Return the target's status."""
         move, target = self._move, MoveStatus(RECEIVING)
         while target.phase == RECEIVING:
@@ -129,6 +129,8 @@ class Transfer:
                 continue
             if not page:
                 break
+            if page.get("has unnamed"):
+                yield from check_source(move.source, table)
             self.size, self.rows = self.size + len(page["data"]), self.rows + page["rows"]
             self.compared_rows = page["compared"]
             self.reloads |= page.get("reloads", False)

@@ -42,6 +42,9 @@ class Audited(rayraft.KeyValue):
     def audit(self) -> tuple[int, list[str]]:
         return self.writes, self.log
 
+    def __rayraft_split__(self) -> dict[str, Any]:
+        return {"writes": 0, "log": []}
+
     def __rayraft_merge__(self, other: Audited) -> None:
         self.writes += other.writes
         self.log += other.log

@@ -38,6 +38,9 @@ class Store:
     def release(self):
         return {number}
 
+    def __rayraft_split__(self):
+        return {{"collected": 0}}
+
     def __rayraft_merge__(self, other):  # if merges
         self.collected += other.collected  # if merges
 """

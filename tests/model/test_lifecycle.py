@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
+from rayraft.machine.sharding.attributes.changes import AttributeChanges
 from rayraft.machine.sharding.attributes.commands import AttributeCommands
 from rayraft.machine.sharding.attributes.copies import MISSING
-from rayraft.machine.sharding.attributes.roles import AttributeRoles
 from rayraft.machine.sharding.commands import IDENTIFY_SHARD
 from rayraft.machine.sharding.manifest import Phase
 from rayraft.machine.upgrades import Upgrades
@@ -85,8 +85,8 @@ def an_interrupted_restore_passes_for_a_creation(patch: Patch) -> None:
 
 
 def _seed_with(patch: Patch, **values: Any) -> None:
-    correct = AttributeRoles.values_for_new_shard
-    patch.setattr(AttributeRoles, "values_for_new_shard", lambda self: correct(self) | values)
+    correct = AttributeChanges.values_for_new_shard
+    patch.setattr(AttributeChanges, "values_for_new_shard", lambda self: correct(self) | values)
 
 
 def a_new_shard_misses_a_migration(patch: Patch) -> None:

@@ -6,6 +6,7 @@ import lzma
 import sys
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import msgspec
 
@@ -14,7 +15,9 @@ from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.sharding.commands import ASSIGN_SHARD
 from rayraft.machine.sharding.moves.commands import BEGIN_SENDING, PREPARE_RESHARD
 from rayraft.machine.sharding.routes import slot_for_key
+from rayraft.machine.wire.requests import RESHARD_RULES
 from rayraft.raft.types import Entry
+from rayraft.replica.log_time import LogTime
 from tests.machine.support import replicated
 from tests.replica.support import Caller, Group
 
@@ -40,8 +43,13 @@ class Numbering:
         self.numbers[key] = self.last
 
 
-def log_of_a_move(cls: type = Numbering) -> list[Entry]:
+def log_of_a_move(cls: type = Numbering, rules: int = RESHARD_RULES - 1) -> list[Entry]:
     """Return what a leader logs for two rows, between which a move begins."""
+    with patch.object(LogTime, "shared_rules", lambda self: rules):
+        return _log_of_a_move(cls)
+
+
+def _log_of_a_move(cls: type) -> list[Entry]:
     group = Group(cls, voters=(1,))
     leader = group.elect()
     leader.log_time.start()

@@ -9,9 +9,10 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from rayraft.formats import reload_triggers
 from rayraft.machine.outcomes import ExecutionRecord
-from rayraft.machine.sharding.attributes import derived
 from rayraft.machine.wire.requests import (
+    RESHARD_RULES,
     CommandBatch,
     ReloadTriggers,
     decode_batch,
@@ -37,14 +38,14 @@ def as_in_1_1_0(entries: list[Entry]) -> list[Entry]:
 
 def test_replay_reloads_if_the_leader_did(monkeypatch: pytest.MonkeyPatch) -> None:
     entries = log_of_a_move()
-    monkeypatch.setattr(derived, "scan_triggers", lambda cls: NO_TRIGGERS)
+    monkeypatch.setattr(reload_triggers, "scan_triggers", lambda cls: NO_TRIGGERS)
     assert replay(entries).services.owner.numbers == RELOADED
     assert replay(as_in_1_1_0(entries)).services.owner.numbers == NOT_RELOADED, "the scan answers differently"
 
 
 def test_replay_does_not_reload_unless_the_leader_did(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr(derived, "scan_triggers", lambda cls: NO_TRIGGERS)
+        patch.setattr(reload_triggers, "scan_triggers", lambda cls: NO_TRIGGERS)
         entries = log_of_a_move(type("Unscanned", (Numbering,), {}))
     assert replay(entries).services.owner.numbers == NOT_RELOADED
     assert replay(as_in_1_1_0(entries)).services.owner.numbers == RELOADED, "the scan answers differently"
@@ -52,8 +53,15 @@ def test_replay_does_not_reload_unless_the_leader_did(monkeypatch: pytest.Monkey
 
 @pytest.mark.parametrize("path", sorted(Path(__file__).parent.glob(f"*/{FILE}")), ids=lambda path: path.parent.name)
 def test_stored_log_replays_without_a_scan(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr(derived, "scan_triggers")
+    monkeypatch.delattr(reload_triggers, "scan_triggers")
     entries = msgspec.msgpack.decode(lzma.decompress(path.read_bytes()), type=list[Entry])
+    assert replay(entries).services.owner.numbers == RELOADED
+
+
+def test_current_rules_reload_without_triggers_or_a_scan(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(reload_triggers, "scan_triggers")
+    entries = log_of_a_move(rules=RESHARD_RULES)
+    assert decode_batch(entries[-1].data).reload_triggers is None
     assert replay(entries).services.owner.numbers == RELOADED
 
 
@@ -63,7 +71,7 @@ def test_node_that_ignores_the_triggers_reaches_the_same_state() -> None:
 
 
 def test_leader_survives_a_class_that_it_cannot_scan(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(derived, "scan_triggers", lambda cls: 1 / 0)
+    monkeypatch.setattr(reload_triggers, "scan_triggers", lambda cls: 1 / 0)
     assert decode_batch(log_of_a_move(type("Unscanned", (Numbering,), {}))[-1].data).reload_triggers is None
 
 

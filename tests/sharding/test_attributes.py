@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import threading
 from typing import Any
 
@@ -56,7 +55,7 @@ class Object(Shards):
         return [getattr(machine._object, name) for machine in self.machines[: len(self.table.joined)]]
 
 
-def shop(*, converts: bool = False, merges: bool = True, tax: int = 0) -> Any:
+def shop(*, converts: bool = False, merges: bool = True, splits: bool = True, tax: int = 0) -> Any:
     @rayraft.by_key("bills")
     class Shop:
         def __init__(self, fee: int = 5) -> None:
@@ -85,6 +84,11 @@ def shop(*, converts: bool = False, merges: bool = True, tax: int = 0) -> Any:
         @rayraft.command(merge=list)
         def reset(self) -> None:
             self.orders = 0
+
+        if splits:
+
+            def __rayraft_split__(self) -> dict[str, Any]:
+                return {"log": rayraft.DiskDict(), "rates": self.rates, "fee": self.fee, "orders": 0}
 
         if merges:
 
@@ -146,30 +150,31 @@ def test_new_shard_has_settings_that_change_until_its_first_move() -> None:
     assert shards.order_all() == {18}
 
 
-@pytest.mark.parametrize("count", [1, 3])
-def test_settings_need_no_hook_unless_shards_disagree(count: int) -> None:
+def test_setting_needs_no_merge_hook_unless_shards_disagree() -> None:
     shards = Object(shop(merges=False), 2)
     shards.tell(1, "set_fee", 8)
     with pytest.raises(BadCall, match=r"Shop\.fee"):
-        shards.reshard(count)
+        shards.reshard(1)
     shards.tell(0, "set_fee", 8)
-    shards.reshard(count)
-    assert shards.values("fee") == [8] * count
+    for count in (3, 1):
+        shards.reshard(count)
+        assert shards.values("fee") == [8] * count
 
 
 def test_shrink_is_refused_by_name_before_keys_move() -> None:
     shards = Object(shop(merges=False), 2)
     shards.order_all()
-    with pytest.raises(BadCall, match=r"shard 1 would lose its Shop\.log, Shop\.orders.*__rayraft_merge__"):
+    with pytest.raises(BadCall, match=r"(?s)shard 1 would lose its Shop\.log, Shop\.orders.*__rayraft_merge__"):
         shards.reshard(1)
     assert shards.table.version == 0
 
 
-def test_shrink_is_refused_if_attributes_change_after_it_began() -> None:
-    shards = Object(shop(merges=False), 2)
+@pytest.mark.parametrize("splits", [False, True])
+def test_shrink_is_refused_if_attributes_change_after_it_began(splits: bool) -> None:
+    shards = Object(shop(merges=False, splits=splits), 2)
     steps = shards.until(1, BEGIN_SENDING)
     run(shards.machines[1], "order", next(key for key in KEYS if shards.owner(key) is None))
-    with pytest.raises(BadCall, match=r"Shop\.orders.*reshard\(2\)"):
+    with pytest.raises(BadCall, match=r"(?s)Shop\.orders.*reshard\(2\)"):
         list(steps)
     shards.reshard(2)
     assert shards.values("orders") == [0, 1]
@@ -282,7 +287,7 @@ def test_constants_and_transient_attributes_need_no_hook() -> None:
     class Shop:
         def __init__(self) -> None:
             self.bills: dict[str, bytes] = {}
-            self.id, self.lock, self.sizes = os.urandom(8), threading.Lock(), [[1]]
+            self.id, self.lock, self.sizes = b"shop", threading.Lock(), [[1]]
 
         def __getstate__(self) -> Any:
             return {name: value for name, value in vars(self).items() if name != "lock"}
@@ -298,7 +303,7 @@ def test_constants_and_transient_attributes_need_no_hook() -> None:
     shards = Object(Shop, 2)
     shards.order_all()
     shards.reshard(3)
-    assert len({*shards.values("id")}) == 3
+    assert shards.values("id") == [b"shop"] * 3
     shards.reshard(1)
     assert len(shards.values("bills")[0]) == 12
 

@@ -121,7 +121,7 @@ def lines(shards: Object) -> list[str]:
 def test_shard_with_such_data_is_removed_only_with_a_merge_hook(base: type) -> None:
     shards = Object(journaling(base, has_hooks=False), 3)
     shards.order_all()
-    with pytest.raises(BadCall, match=r"would lose its Shop\.journal\b"):
+    with pytest.raises(BadCall, match=r"must do with Shop\.journal:"):
         shards.reshard(1)
     shards.upgrade(journaling(base, has_hooks=True))
     shards.reshard(1)
@@ -154,6 +154,9 @@ def test_setting_reaches_new_shards(base: type) -> None:
         @rayraft.command(merge=list)
         def announce(self, line: str) -> None:
             self.journal.add(line)
+
+        def __rayraft_split__(self) -> dict[str, Any]:
+            return {"journal": self.journal}
 
     shards = Object(Shop)
     shards.tell(0, "announce", "sale")
@@ -201,12 +204,16 @@ class WithWriter:
 def test_data_written_through_a_wrapper_needs_a_merge_hook(cls: type) -> None:
     shards = Object(cls, 3)
     shards.order_all()
-    with pytest.raises(BadCall, match=r"would lose its .*\.journal"):
+    with pytest.raises(BadCall, match=r"must do with .*\.journal"):
         shards.reshard(1)
 
 
 def test_growing_neither_duplicates_nor_closes_a_database() -> None:
-    shards = Object(WithCursor)
+    class Shop(WithCursor):
+        def __rayraft_split__(self) -> dict[str, Any]:
+            return {"journal": Database(), "cursor": None}
+
+    shards = Object(Shop)
     shards.order_all()
     shards.reshard(3)
     gc.collect()
@@ -245,6 +252,9 @@ class Draining:
     def announce(self, notice: str) -> None:
         self.notices.put(notice)
 
+    def __rayraft_split__(self) -> dict[str, Any]:
+        return {"notices": self.notices}
+
     @rayraft.query(key="customer")
     def count(self, customer: str) -> int:
         return self.notices.qsize()
@@ -278,6 +288,9 @@ def test_getstate_never_sees_the_live_rows_with_a_reset_attribute(container: typ
         @rayraft.command(merge=list)
         def announce(self, plan: str) -> None:
             self.plans, self.active = [plan], {plan}
+
+        def __rayraft_split__(self) -> dict[str, Any]:
+            return {"plans": self.plans}
 
         @rayraft.command(key="customer")
         def order(self, customer: str) -> None:
@@ -344,5 +357,5 @@ def test_data_that_equals_its_initial_value_or_the_rows_needs_a_merge_hook(kind:
 
     shards = Object(Shop, 3)
     shards.order_all()
-    with pytest.raises(BadCall, match=r"would lose its Shop\.guarded"):
+    with pytest.raises(BadCall, match=r"must do with Shop\.guarded"):
         shards.reshard(1)

@@ -369,13 +369,12 @@ def test_object_moves_in_few_batches_if_each_reloads_or_searches_it(cls: type, a
     assert sum(step.method == DECIDE_MOVE for step in shards.steps(2, first_slots=8)) == 3
 
 
-def test_constants_and_memoized_results_need_no_reload() -> None:
-    class Shop(Indexed):
-        def __getstate__(self) -> Any:
-            return {"bills": dict(self.bills)}
-
-        def __setstate__(self, state: Any) -> None:
-            vars(self).update(state, lock=threading.Lock(), log=logging.getLogger("shop"), pattern=re.compile("a"))
+def test_locks_and_memoized_results_need_no_reload() -> None:
+    @rayraft.by_key("bills")
+    class Shop:
+        def __init__(self) -> None:
+            self.bills: dict[str, int] = {}
+            self.lock, self.log, self.pattern = threading.Lock(), logging.getLogger("shop"), re.compile("a")
 
         @rayraft.command(key="customer")
         def order(self, customer: str) -> None:

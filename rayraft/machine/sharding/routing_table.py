@@ -99,6 +99,13 @@ class Table(msgspec.Struct, frozen=True, array_like=True):
         slots = islice((slot for slot in range(HASH_SLOT_COUNT - 1, -1, -1) if owners[slot] == source), count)
         return Move(self.last + 1, source, target, list(slots))
 
+    def leaving_slots(self) -> dict[int, list[int]]:
+        """Return the slots that each shard has yet to give up. Like `next_move`, it takes them from the end."""
+        owned: dict[int, list[int]] = {}
+        for slot, shard in enumerate(array("H", self.owners)):
+            owned.setdefault(shard, []).append(slot)
+        return {shard: owned[shard][-count:] for shard, count in self._surplus_slots_by_shard().items() if count > 0}
+
     def _surplus_slots_by_shard(self) -> dict[int, int]:
         """Return how many more hash slots each shard owns than its even share. The largest shards keep the
         remainder.

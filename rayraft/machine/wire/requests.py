@@ -38,6 +38,7 @@ GUARD_RULES = 4  # a guard sees its command's clock, and its verdict is one of t
 KEY_RULES = 4  # a batch takes one place among the idempotency keys, and a guard that raises does not use up a key
 EXIT_RULES = 4  # a command gets BadCall if it calls Ray to end its process, or if asyncio finds no task or loop
 KEPT_VALUE_RULES = 5  # a change through a kept reference to a `DiskDict` value is stored
+RESHARD_RULES = 5  # a move reloads every object that has state hooks
 LATEST_RULES = 5
 RequestKey: TypeAlias = tuple[int, int]  # (session, number)
 
@@ -234,7 +235,8 @@ class CommandBatch(msgspec.Struct, frozen=True, array_like=True):
     older entries replay. ``wall_time`` is the leader's Unix time in milliseconds, if the group has an archive or a
     user's class. For the latter, ``seed`` holds random bytes for `rayraft.uuid4`.
     ``rules`` is the version of the rules that the commands run under, at most `LATEST_RULES`.
-    ``execution`` is for `rayraft.replica.faults.replay_check`. ``reload_triggers`` is set during a reshard.
+    ``execution`` is for `rayraft.replica.faults.replay_check`. ``reload_triggers`` is set during a reshard,
+    before `RESHARD_RULES`.
     Entries of older versions lack the later fields.
     """
 

@@ -1,7 +1,7 @@
 """The attributes that are not partitioned by key: what a new shard starts with, and what a removed one hands over.
 
-Start with `roles.py`, which tells settings from per-shard state, then read `commands.py`. `reloading.py` rebuilds
-the indexes and caches that `derived.py` finds.
+Start with `changes.py`, which finds those that the class's hooks must name, then read `commands.py`. `reloading.py`
+rebuilds indexes and caches.
 """
 
 from rayraft.util.lazy import add_lazy_attributes

@@ -12,11 +12,13 @@ from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
 from rayraft.machine.class_cache import cache_per_class
+from rayraft.machine.code.classes import LoadedClass, not_loadable_error
 from rayraft.machine.code.layout import attributes_of, set_attribute
 from rayraft.machine.disk.disk_dict import DiskDict
 from rayraft.machine.disk.rows import current_rows
 from rayraft.machine.hashing.content import state_content
 from rayraft.machine.hashing.digest import DIGEST_HOOK, digest_of
+from rayraft.machine.pickling.fidelity.identity import Owner
 from rayraft.machine.pickling.recursion import dump_with_substitutes, dumps
 from rayraft.machine.pickling.state import (
     CONSUMABLE_TYPES,
@@ -24,10 +26,11 @@ from rayraft.machine.pickling.state import (
     has_custom_state,
     object_state,
     query_only_cached_properties,
+    saves_added_attributes,
     state_attributes,
 )
-from rayraft.machine.sharding.attributes.access import ATOMS
-from rayraft.machine.sharding.attributes.parts import is_user_defined
+from rayraft.machine.pickling.unpickling import loads
+from rayraft.machine.sharding.attributes.parts import ATOMS, is_user_defined, outer_parts
 from rayraft.machine.sharding.moves.partitions import containers_of, is_key_value
 
 MISSING: Final[Any] = object()  # the value of an attribute that is not set
@@ -43,16 +46,22 @@ def other_attributes(obj: Any) -> dict[str, Any]:
 
 
 def unpartitioned_attributes(obj: Any) -> dict[str, Any]:
-    """Return those `other_attributes` that belong to the state and can be pickled."""
+    """Return those `other_attributes` that the state holds by name or by reference."""
     if not (found := other_attributes(obj)) or not has_custom_state(type(obj)):
         return found
-    stored = {} if is_key_value(obj) else state_attributes(object_state(obj)) or {}
-    is_by_name = stored and stored.keys() <= attributes_of(obj).keys()
-    return {
-        name: each
-        for name, each in other_attributes(obj).items()  # ``__getstate__`` may have replaced some
-        if stored.get(name, MISSING) is each or ((name in stored or not is_by_name) and _is_picklable(each))
-    }
+    if saves_added_attributes(type(obj)):
+        return {name: each for name, each in found.items() if _is_picklable(each)}
+    state = object_state(obj)
+    stored = {} if is_key_value(obj) else state_attributes(state) or {}
+    found = other_attributes(obj)  # ``__getstate__`` may have replaced some
+    if stored and stored.keys() <= attributes_of(obj).keys():
+        return {
+            name: each
+            for name, each in found.items()
+            if name in stored and (stored[name] is each or _is_picklable(each))
+        }
+    parts = {id(part) for part in outer_parts(state)}
+    return {name: each for name, each in found.items() if id(each) in parts}
 
 
 @contextmanager
@@ -149,6 +158,15 @@ def dump_without_rows(obj: Any, values: Mapping[str, Any], origins: Iterable[Any
     with shallow_copy(obj, attributes | dict(values)) as new:
         substitutes |= {id(owner): new for owner in owners}
         return dump_with_substitutes(new, substitute)
+
+
+def load_copy(loaded: LoadedClass, state: bytes) -> Any:
+    """Build an object from the result of `dump_without_rows`."""
+    owner = Owner(loaded.cls)
+    try:
+        return owner.build(owner.load(loads, state, loaded.names))
+    except (ImportError, MemoryError) as error:  # the problem may be specific to this node
+        raise not_loadable_error(f"the attributes of a {loaded.cls.__name__} cannot be unpickled", error) from error
 
 
 def empty_like(container: Any) -> Any:

@@ -13,7 +13,6 @@ from rayraft.machine.disk.disk_dict import DiskDict
 from rayraft.machine.disk.rows import current_rows
 from rayraft.machine.pickling.locks import memo_sharing_locks
 from rayraft.machine.pickling.state import object_state, saves_added_attributes
-from rayraft.machine.sharding.attributes.access import ATOMS
 from rayraft.machine.sharding.attributes.aliases import digest_without_rows, row_holders
 from rayraft.machine.sharding.attributes.copies import (
     MISSING,
@@ -24,7 +23,7 @@ from rayraft.machine.sharding.attributes.copies import (
     value_digest,
 )
 from rayraft.machine.sharding.attributes.initial import InitialValues
-from rayraft.machine.sharding.attributes.parts import LOCK_TYPES, is_shallow_copy, saved_rows
+from rayraft.machine.sharding.attributes.parts import ATOMS, LOCK_TYPES, is_shallow_copy, saved_rows
 from rayraft.machine.sharding.moves.partitions import containers_of
 
 

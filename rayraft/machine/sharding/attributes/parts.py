@@ -2,21 +2,30 @@
 
 from __future__ import annotations
 
+import copyreg
 import gc
 import sys
 import threading
 from collections.abc import Collection, Iterator
 from contextlib import suppress
+from datetime import date, time, timedelta
+from enum import Enum
+from functools import cache
 from itertools import compress
+from numbers import Number
 from operator import is_
-from types import FunctionType, ModuleType
+from pathlib import PurePath
+from re import Pattern
+from types import FunctionType
 from typing import Any, Final
+from uuid import UUID
 
 from rayraft.machine.disk.disk_dict import DiskDict
-from rayraft.machine.sharding.attributes.access import ATOMS
 
+ATOMS: Final = (type(None), Number, str, bytes, range, Enum, date, time, timedelta, PurePath, Pattern, UUID, type)
+CACHED_FUNCTION: Final[Any] = type(cache(len))
 LOCK_TYPES: Final = (type(threading.Lock()), type(threading.RLock()), threading.Condition)
-_MAX_WRAPPER_DEPTH: Final = 3  # references from a wrapper to what it writes
+_HOOKS: Final = ("__getstate__", "__setstate__", "__reduce__", "__reduce_ex__")
 _MAX_STATE_DEPTH, _MAX_STATE_FIELDS = 3, 100  # bound the search for rows in a state
 # Their hooks and caches hide nothing that depends on rows.
 _LIBRARIES: Final = {*sys.stdlib_module_names, "rayraft", "attr", "pydantic", "numpy", "pandas", "sklearn", "torch"}
@@ -25,6 +34,13 @@ _LIBRARIES: Final = {*sys.stdlib_module_names, "rayraft", "attr", "pydantic", "n
 def is_user_defined(class_or_function: Any) -> bool:
     module = getattr(class_or_function, "__module__", "")
     return bool(module) and module.partition(".")[0] not in _LIBRARIES
+
+
+def has_state_hooks(cls: type) -> bool:
+    """Return whether the user's code decides how pickle saves or loads the instances."""
+    hooks = [getattr(cls, name, None) for name in _HOOKS]
+    hooks += [reducer for kind, reducer in copyreg.dispatch_table.items() if kind is cls]
+    return any(map(is_user_defined, hooks))
 
 
 def is_shallow_copy(part: Any, rows: Any) -> bool:
@@ -52,20 +68,6 @@ def saved_rows(state: Any, rows: dict[str, Any]) -> dict[str, Any]:
         elif (key := next(copies, None)) is not None:
             found[name] = parts.pop(key)
     return found
-
-
-def reachable(value: Any, holders: dict[int, str]) -> set[int]:
-    """Return the IDs of ``value`` and of the objects that it can write to."""
-    found, level, ends = {id(value)}, [value], (*ATOMS, type, FunctionType, ModuleType)
-    for _ in range(_MAX_WRAPPER_DEPTH):
-        level = [each for each in gc.get_referents(*level) if not isinstance(each, ends) and id(each) not in holders]
-        found.update(map(id, level))
-    return found
-
-
-def wraps(wrapper: Any, value: Any, holders: dict[int, str]) -> bool:
-    """Return whether ``wrapper`` can write to ``value``, as a CSV writer does to its buffer."""
-    return not isinstance(value, ATOMS) and id(value) in reachable(wrapper, holders)
 
 
 def types_in(value: Any, boundary: set[int], ends: tuple[type, ...]) -> tuple[list[type], int]:

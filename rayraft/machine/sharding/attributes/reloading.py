@@ -2,26 +2,32 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Collection, Mapping
-from types import FunctionType
+from types import FrameType, FunctionType, ModuleType
 from typing import Any, Final
 
 from rayraft.errors import BadCall
+from rayraft.formats.reload_triggers import is_triggered
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
+from rayraft.machine.disk.disk_dict import DiskDict
 from rayraft.machine.pickling.recursion import dump_object
 from rayraft.machine.pickling.state import RollbackFailed, query_only_cached_properties
 from rayraft.machine.pickling.unpickling import load_object
-from rayraft.machine.sharding.attributes.access import AttributeUse
-from rayraft.machine.sharding.attributes.derived import find_derivations
-from rayraft.machine.sharding.attributes.helpers import CACHED_FUNCTION
+from rayraft.machine.sharding.attributes.copies import other_attributes
+from rayraft.machine.sharding.attributes.parts import ATOMS, CACHED_FUNCTION, LOCK_TYPES, has_state_hooks, types_in
 from rayraft.machine.sharding.moves.partitions import containers_of
-from rayraft.machine.wire.requests import RELOAD_RULES, ReloadTriggers
+from rayraft.machine.wire.requests import RELOAD_RULES, RESHARD_RULES, ReloadTriggers
 
 MAX_QUICK_SEARCH_REFERENCES: Final = 100_000  # about as long as an ordinary move takes
+_UNRELATED_TO_ROWS: Final = (*LOCK_TYPES, logging.Logger, logging.LoggerAdapter)
+# Pickle saves these by name or not at all, and they lead to the rest of the process.
+_CODE: Final = (CACHED_FUNCTION, ModuleType, FrameType)
+_NOT_HELPERS: Final = (*ATOMS, *_UNRELATED_TO_ROWS, *_CODE, DiskDict)  # the search for helpers stops at these
 
 
 class ObjectReloader:
-    """Implements the `Reloader` of a `Mover`."""
+    """Implements the `Reloader` of a `Mover`. Any state hook causes a reload, since it may derive data from rows."""
 
     def __init__(self, replace: Callable[[bytes], None]) -> None:
         """``replace`` replaces the object with one from `dump_object`."""
@@ -37,10 +43,11 @@ class ObjectReloader:
             vars(obj).pop(name, None)
         try:
             _clear_memoized_methods([cls])  # first, because ``__getstate__`` may call them
-            derived = find_derivations(obj, self.logged_triggers)
-            _clear_memoized_methods(derived.classes)
-            self.is_slow = bool(derived.attributes) or derived.references > MAX_QUICK_SEARCH_REFERENCES
-            if not derived.attributes:
+            helpers, references = _find_helpers(obj)
+            _clear_memoized_methods(helpers)
+            must_reload = self._own_hooks_need_reload(obj) or any(map(has_state_hooks, helpers))
+            self.is_slow = must_reload or references > MAX_QUICK_SEARCH_REFERENCES
+            if not must_reload:
                 return False
             self._replace(dump_object(obj))
         except Exception as error:
@@ -51,9 +58,15 @@ class ObjectReloader:
             raise BadCall(f"{problem}. Fix its __getstate__ or __setstate__, upgrade it, and reshard again") from None
         return True
 
+    def _own_hooks_need_reload(self, obj: Any) -> bool:
+        if not has_state_hooks(type(obj)):
+            return False
+        if APPLY_CONTEXT.predates(RESHARD_RULES):
+            return is_triggered(obj, _may_depend_on_rows(obj), self.logged_triggers)
+        return True
+
     def check_departure(self, obj: Any, keys: Mapping[str, Collection[Any]]) -> None:
-        inputs = AttributeUse(type(obj), ["__getstate__"]).escape_depths.keys() - containers_of(obj).keys()
-        if not inputs or not any(keys.values()) or inputs.isdisjoint(find_derivations(obj).attributes):
+        if not has_state_hooks(type(obj)) or not any(keys.values()) or not _may_depend_on_rows(obj):
             return
         if _restores_deleted_rows(obj, keys):
             raise BadCall(
@@ -61,6 +74,23 @@ class ObjectReloader:
                 "Save only the rows of the `by_key` attributes, or leave write buffers empty in __setstate__. Then "
                 "upgrade the object and reshard again"
             )
+
+
+def _may_depend_on_rows(obj: Any) -> dict[str, Any]:
+    return {name: each for name, each in other_attributes(obj).items() if not isinstance(each, _UNRELATED_TO_ROWS)}
+
+
+def _find_helpers(obj: Any) -> tuple[list[type], int]:
+    """Return the classes of the objects in the other attributes, and how many references led to them."""
+    # A helper may refer back to the object or to its rows, which are not part of the helper.
+    boundary = {id(obj), *map(id, containers_of(obj).values())}
+    classes: list[type] = []
+    references = 0
+    for value in _may_depend_on_rows(obj).values():
+        found, followed = types_in(value, boundary, _NOT_HELPERS)
+        classes += found
+        references += followed
+    return classes, references
 
 
 def _clear_memoized_methods(classes: list[type]) -> None:

@@ -8,12 +8,12 @@ from __future__ import annotations
 import logging
 import reprlib
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Container, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from itertools import compress, islice
 from operator import not_
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 from zlib import crc32
 
 import cloudpickle
@@ -116,6 +116,16 @@ class Reloader(Protocol):
         """Check that these rows in memory would stay deleted."""
 
 
+class Inspection(NamedTuple):
+    has_unnamed: bool = False  # whether an attribute has changed that the split hook does not name
+    is_slow: bool = False  # whether it took long, and would for a move of any size
+
+
+class Inspector(Protocol):
+    def inspect_departure(self, slots: Container[int], keys: Mapping[str, Collection[Any]]) -> Inspection:
+        """Raise BadCall if these rows in memory share a mutable object with another slot, or with an attribute."""
+
+
 class Mover:
     """The resharding side of one state machine.
 
@@ -128,8 +138,14 @@ class Mover:
     """
 
     def __init__(
-        self, services: Services, rows: RowStore, initial_rows: Callable[[], list[bytes]], reloader: Reloader
+        self,
+        services: Services,
+        rows: RowStore,
+        initial_rows: Callable[[], list[bytes]],
+        reloader: Reloader,
+        inspector: Inspector,
     ) -> None:
+        self._inspector = inspector
         self._services, self._rows, self._initial_rows, self._reloader = services, rows, initial_rows, reloader
         self._reload_error = ""  # from the source's last reload on this node
         self._confirmed_move: MoveState | None = None  # spares a second operator's page another reload
@@ -354,6 +370,7 @@ class Mover:
         if index is None or not index.is_built(self._object):  # building it here would stall the node
             return None
         view = self._view(move.slots)
+        inspection = self._inspect(view) if cursor is None else Inspection()
         keys = self._services.idempotency_keys
         mark = keys.all_slots_mark()
         page = read_page(
@@ -368,10 +385,16 @@ class Mover:
             "data": data,
             "rows": page.row_count,
             "compared": view.compared_rows,
-            "reloads": self._reloader.is_slow,
+            "reloads": self._reloader.is_slow or inspection.is_slow,
+            "has unnamed": inspection.has_unnamed,
             "keys": keys.count,
             "keys mark": mark if APPLY_CONTEXT.rules >= KEY_RULES else b"",
         }
+
+    def _inspect(self, view: SlotView) -> Inspection:
+        """Commands may have changed an attribute or shared an object since the reshard began."""
+        keys = {name: index.keys(container, view.slots) for name, (container, index) in view.in_memory.items()}
+        return self._inspector.inspect_departure(view.slots, keys)
 
     def decide(self, number: int, receipt: list[int] | None, reason: str, count: int) -> MoveStatus:
         """Let go of the rows if the target's ``receipt`` matches them, and delete up to ``count``. Otherwise abort."""
