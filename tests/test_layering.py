@@ -24,6 +24,7 @@ LAYER_OF_READER = {
     "formats.moves": "machine",
     "formats.reload_triggers": "machine",
     "formats.step_keys": "workflows",
+    "formats.stray_writes": "machine",
 }
 MAY_IMPORT = {
     "errors": set[str](),

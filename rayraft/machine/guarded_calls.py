@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 from rayraft.machine.api.context import APPLY_CONTEXT, QUERY_TIME
@@ -32,8 +33,13 @@ class GuardedCalls:
     """The waiting methods of an `ObjectMachine`. They add nothing to the replicated state."""
 
     def __init__(
-        self, instance: Instance, decode: Callable[[bytes], list[Any]], query: Callable[[list[Call]], list[Any]]
+        self,
+        instance: Instance,
+        decode: Callable[[bytes], list[Any]],
+        query: Callable[[list[Call]], list[Any]],
+        isolate: Callable[[str, Callable[..., Any]], Callable[..., Any]],
     ) -> None:
+        self._isolate = isolate
         self._instance, self._decode, self._query = instance, decode, query
         self.has_passed = False  # whether the last `run_command` got past the guard; `KeyedCalls` needs to know
 
@@ -51,11 +57,12 @@ class GuardedCalls:
         self.has_passed = False
         instance, holds = self._instance, False
         guard, attributes = instance.guards[name], getattr(instance.obj, "__dict__", {})
+        evaluate = self._isolate(name, partial(guard.holds_for_call, instance.obj))
         before = take_shallow_snapshot(attributes)
         APPLY_CONTEXT.services, instance.rows.is_writable = None, False
         APPLY_CONTEXT.is_in_guard = True
         try:
-            holds = guard.holds(instance.obj, *guard.normalize(args, kwargs))
+            holds = evaluate(*args, **kwargs)
         finally:
             APPLY_CONTEXT.is_in_guard = False
             APPLY_CONTEXT.services, instance.rows.is_writable = instance.services, True

@@ -134,7 +134,7 @@ class ObjectMachine:
         self.attributes = AttributeCommands(instance, self.mover, inspector)
         self.upgrades = Upgrades(instance, self.mover)
         self.timer_calls = TimerCalls(instance, self.mover, self._record_timer_error)
-        self.guarded_calls = GuardedCalls(instance, self.decode_packet_calls, self._run_guards)
+        self.guarded_calls = GuardedCalls(instance, self.decode_packet_calls, self._run_guards, self._isolate)
         self.observer = CommandObserver(instance)
         self.keyed_calls = KeyedCalls(
             instance,
@@ -201,7 +201,7 @@ class ObjectMachine:
         if instance.is_built_in:
             self.guard = None  # rayraft's own queries never mutate the object
         else:
-            self.guard = QueryGuard(instance.loaded_class, self._queries, instance.undo_query)
+            self.guard = QueryGuard(instance.loaded_class, self._queries, instance.undo_query, self._isolate)
 
     def _bind_methods(self) -> None:
         """Bind the command and query tables to the object in place, so calls after a rollback see the new object."""
@@ -222,7 +222,7 @@ class ObjectMachine:
         """Add the object's own commands and queries to the tables."""
         for name, mark in self.instance.marks.items():
             if not mark.is_command:
-                self._queries[name] = bind_query(self._object, name, self.instance.guards)
+                self._queries[name] = self._isolate(name, bind_query(self._object, name, self.instance.guards))
             elif mark.atomic:
                 self._commands[name] = partial(self._run_atomic, name)
             else:
@@ -232,6 +232,10 @@ class ObjectMachine:
             self._queries[name + GUARD_SUFFIX] = bind_query(self._object, name + GUARD_SUFFIX, self.instance.guards)
             if name in self._commands:
                 self._commands[name] = partial(self.guarded_calls.run_command, name, self._commands[name])
+
+    def _isolate(self, name: str, query: Callable[..., Any]) -> Callable[..., Any]:
+        """Keep a function that reads for the method ``name`` from looking up the keys of other shards."""
+        return self.mover.query(name, self.instance.routes.get(name), query)
 
     def _bind_internal_methods(self) -> None:
         """Add the queries and commands that rayraft provides for every object to the tables."""

@@ -53,7 +53,8 @@ class TimerCalls:
             name, args, kwargs = instance.load_call(decode_msgpack_call(later.call))
             try:
                 if not self._mover.defers_expiry(name, args):
-                    self._run_scheduled(name, partial(self._mover.command(name, None), *args, **kwargs))
+                    method = self._mover.command(name, None, is_timer=True)
+                    self._run_scheduled(name, partial(method, *args, **kwargs))
             finally:
                 instance.rows.store_open_values()
         except (ClassNotLoadable, RowFault, RollbackFailed):

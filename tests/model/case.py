@@ -177,7 +177,7 @@ class Case(SeededCase):
     def _put(self) -> None:
         rng, address = self._rng, self._draw_address()
         container = self.program.attributes[address.attribute]
-        if self.writes_strays and container != SET and rng.random() < 0.2:  # additions to a set are only sampled
+        if self.writes_strays and container != SET and rng.random() < 0.2:
             self._stray_count += 1
             address = Address(address.user, address.attribute, f"stray {self._stray_count}")
         is_unreadable = self.program.kind == "exception" and container == DISK_DICT and rng.random() < 0.3
@@ -192,11 +192,9 @@ class Case(SeededCase):
                 else:
                     group.command("put", *address.arguments, *value)
             except BadCall:
-                if not (_is_stray(address) and group.leader.shard.is_resharding):
+                if not (_is_stray(address) and not group.leader.shard.owns_every_key):
                     raise
                 self._log("stray write refused")
-                if container != DISK_DICT:  # a dict may keep the new value
-                    self._rows.pop(address, None)
             else:
                 self._rows[address] = value
 
@@ -258,7 +256,7 @@ class Case(SeededCase):
             for address, each in zip(rows, found, strict=True):
                 self._compare(group, address, each)
             is_moving = table.move is not None and number in (table.move.source, table.move.target)
-            if not is_moving and not self._stray_count:  # a dict may keep a stray row that was refused
+            if not is_moving:
                 assert count == len(rows), f"2: shard {number} has {count} rows, not {len(rows)}"
 
     # --- operators ----------------------------------------------------------------------------------------------------

@@ -138,7 +138,7 @@ def row_key(key):
     return (key[0], make(key[1], 0)) if type(key) is list else key
 
 def show(rows, key):
-    if type(rows) is set:
+    if isinstance(rows, set):
         return True
     try:
         return read(rows[key])
@@ -152,7 +152,7 @@ class Store:
 
     def _put(self, name, key, value):
         rows = getattr(self, name)
-        if type(rows) is set:
+        if isinstance(rows, set):
             rows.add(row_key(key))
         else:
             rows[row_key(key)] = value
@@ -181,7 +181,7 @@ class Store:
         rows, key = getattr(self, name), row_key(key)
         if key not in rows:
             return False
-        if type(rows) is set:
+        if isinstance(rows, set):
             rows.remove(key)
         else:
             del rows[key]

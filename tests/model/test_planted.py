@@ -15,12 +15,12 @@ from rayraft.machine.code import classes
 from rayraft.machine.code.compatibility import CompatibilityCheck
 from rayraft.machine.disk.values import decode_record
 from rayraft.machine.pickling.unpickling import ClassMappingUnpickler
-from rayraft.machine.sharding.moves import commands, index, pages, strays
+from rayraft.machine.sharding.isolation import calls
+from rayraft.machine.sharding.moves import commands, index, pages
 from rayraft.machine.sharding.moves.commands import Mover
 from rayraft.machine.sharding.moves.partitions import NO_SLOT, slot_for_row
 from rayraft.machine.sharding.moves.state import Tally
-from rayraft.machine.sharding.routing_table import Table
-from rayraft.sharding import resharding, transfer
+from rayraft.sharding import transfer
 from tests.model import programs
 from tests.model.case import Case, CaseFailed
 from tests.model.programs import Client
@@ -100,9 +100,9 @@ def new_keys_of_a_disk_dict_are_not_indexed(patch: Patch) -> None:
     patch.setattr(index.SlotView, "tally", lambda self: Tally())
 
 
-@found_as("1: .*stray.* is None", lambda case: case.writes_strays, first_seed=7)
+@found_as("(1: .*stray.* is None|2: shard . has .* rows)", lambda case: case.writes_strays, first_seed=7)
 def rows_under_another_key_move_away_from_their_command(patch: Patch) -> None:
-    patch.setattr(strays._WatchedCall, "_is_stray", lambda self, key: False)
+    patch.setattr(calls._Call, "_is_own", lambda self, key: True)
 
 
 @found_as("3: the reshard was refused: .* has no shard", first_seed=2)
@@ -115,13 +115,6 @@ def tuple_keys_have_no_slot(patch: Patch) -> None:
 def a_lost_page_goes_unnoticed(patch: Patch) -> None:
     patch.setattr(commands, "store_page", lambda *args: None if args[-1].start else pages.store_page(*args))
     patch.setattr(index.SlotView, "tally", lambda self: Tally())
-
-
-@found_as("1: .*stray.* is None", lambda case: case.writes_strays and case.initial_count > 1, first_seed=886)
-def stray_rows_are_gathered_in_several_moves(patch: Patch) -> None:
-    next_move = Table.next_move
-    patch.setattr(Table, "next_move", lambda self, most: next_move(self, min(most, 2)))
-    patch.setattr(resharding, "Transfer", lambda *args, **_: transfer.Transfer(*args, allows_strays=True))
 
 
 @found_as("(1: .* is 'unreadable'|cannot be unpickled)", on_disk("named tuple"), first_seed=502)

@@ -95,6 +95,9 @@ class MethodGuard:
             raise BadCall("a guard (when=) returned a coroutine, which is always true. Call only plain methods in it")
         return bool(verdict)
 
+    def holds_for_call(self, obj: Any, /, *args: Any, **kwargs: Any) -> bool:
+        return self.holds(obj, *self.normalize(args, kwargs))
+
     def run_query(self, obj: Any, query: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if not self.holds(obj, *self.normalize(args, kwargs)):
             raise BadCall(NOT_READY_MESSAGE)

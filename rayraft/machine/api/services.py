@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from copy import copy
 from typing import Any, NamedTuple
@@ -104,9 +104,9 @@ class Services:
 
     # --- rollbacks, snapshots and digests -----------------------------------------------------------------------------
 
-    def checkpoint(self) -> tuple[Any, ...]:
-        """Return what `roll_back` needs to undo subsequent changes."""
-        return self.timers.last_timer_id, copy(self.timers.saved()), self.feed.last_event_number, self._last_token
+    def checkpoint(self, keep: Callable[[Any], Any] = copy) -> tuple[Any, ...]:
+        """Return what `roll_back` needs to undo subsequent changes. ``keep`` preserves the pending timers."""
+        return self.timers.last_timer_id, keep(self.timers.saved()), self.feed.last_event_number, self._last_token
 
     def roll_back(self, checkpoint: tuple[Any, ...]) -> None:
         last, waiting, events, self._last_token = checkpoint

@@ -120,8 +120,18 @@ class QueryGuard:
        queries see the generator's true state.
     """
 
-    def __init__(self, loaded: LoadedClass, methods: dict[str, Method], replace: Callable[[bytes], None]) -> None:
-        """``methods`` maps names to queries. ``replace`` builds an object from a pickled state and calls `bind`."""
+    def __init__(
+        self,
+        loaded: LoadedClass,
+        methods: dict[str, Method],
+        replace: Callable[[bytes], None],
+        wrap: Callable[[str, Method], Method],
+    ) -> None:
+        """``methods`` maps names to queries. ``replace`` builds an object from a pickled state and calls `bind`.
+
+        Each query runs through the result of ``wrap``, which gets its name.
+        """
+        self._wrap = wrap
         self.mutating_queries: dict[str, str] = {}  # query -> the attributes that it mutated
         self._writing_queries: set[str] = set()  # those of them that did more than fill a cache
         self._known_caches: set[tuple[str, str]] = set()  # (query, attribute), for each `CacheTrial` that has passed
@@ -187,7 +197,7 @@ class QueryGuard:
             elif self._watched_generators or name in self._sampling_queries:
                 self._methods[name] = partial(self._run_sampling, name, False)
             else:
-                self._methods[name] = bind_query(self._object, name, self._guards)
+                self._methods[name] = self._wrap(name, bind_query(self._object, name, self._guards))
 
     def check_upcoming_calls(self, calls: int) -> None:
         """Compare the whole state before and after each of the next ``calls`` calls of every query."""
@@ -291,7 +301,7 @@ class QueryGuard:
             if is_known_to_draw:
                 for generator in generators:
                     generator.reseed()
-            query = bind_query(self._object, name, self._guards)
+            query = self._wrap(name, bind_query(self._object, name, self._guards))
             return query(*args, **kwargs)
         finally:
             for generator, state in zip(generators, saved_states, strict=True):

@@ -497,6 +497,10 @@ class RowStore:
         if first_error is not None:
             raise first_error
 
+    @property
+    def in_transaction(self) -> bool:
+        return self._undo is not None
+
     @contextmanager
     def transaction(self) -> Iterator[None]:
         """Undo the block's changes to the rows if it raises. The caller restores the DiskDicts themselves."""

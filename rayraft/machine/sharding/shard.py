@@ -93,7 +93,7 @@ class Shard:
         self.move = MoveState(**stored["move"]) if "move" in stored else None
         self.is_resharding: bool = stored.get("resharding", False)
         self.fragments: dict[int, dict[int, bytes]] = stored.get("fragments", {})  # of pages, by checksum and position
-        # A `StrayWrite`. Nodes need not agree on it, because some are found by sampling.
+        # A `StrayWrite`. Nodes need not agree on it, because earlier versions found some by sampling.
         self.stray_write: tuple[Any, ...] | None = stored.get("stray")
         self.row_index: Any = None  # a `RowIndex`, during a reshard
         # The routing table (`rayraft.machine.sharding.routing_table`); first shard only.
@@ -174,6 +174,19 @@ class Shard:
 
     def owns(self, slot: int) -> bool:
         return slot >= 0 and self.owned_slots is not None and bool(self.owned_slots[slot])
+
+    def serves(self, slot: int) -> bool:
+        """Like `owns`, but also before the first move."""
+        if self.owned_slots is None:
+            return initial_shard_for_slot(slot, self.initial_shard_count) == self.number
+        return self.owns(slot)
+
+    @property
+    def owns_every_key(self) -> bool:
+        """Whether this is the object's only group, and no reshard is about to change that."""
+        if self.owned_slots is None:
+            return self.initial_shard_count <= 1
+        return not self.is_resharding and False not in self.owned_slots
 
     def is_moving(self, slot: int) -> bool:
         """Return whether a slot is on its way to or from this shard."""

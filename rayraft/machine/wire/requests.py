@@ -39,6 +39,7 @@ KEY_RULES = 4  # a batch takes one place among the idempotency keys, and a guard
 EXIT_RULES = 4  # a command gets BadCall if it calls Ray to end its process, or if asyncio finds no task or loop
 KEPT_VALUE_RULES = 5  # a change through a kept reference to a `DiskDict` value is stored
 RESHARD_RULES = 5  # a move reloads every object that has state hooks
+ISOLATION_RULES = 5  # a shard refuses and reverts a command that uses a `by_key` row of another key
 LATEST_RULES = 5
 RequestKey: TypeAlias = tuple[int, int]  # (session, number)
 

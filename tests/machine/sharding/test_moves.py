@@ -301,6 +301,7 @@ def test_reshard_fails_if_its_row_index_is_missing_a_row_stored_on_disk(monkeypa
         (("see", "ann", "bob"), r"see for the key 'ann' wrote seen\['bob'\]"),
     ],
 )
+@pytest.mark.usefixtures("latest_rules")
 def test_reshard_is_rejected_after_a_command_wrote_a_row_outside_its_own_shard_key(
     cls: type, call: Any, row: str
 ) -> None:
@@ -337,6 +338,7 @@ def test_recording_that_a_command_wrote_outside_its_shard_key_does_not_change_th
 
 
 @for_both_mails
+@pytest.mark.usefixtures("latest_rules")
 def test_reading_or_deleting_rows_of_another_shard_key_does_not_block_a_reshard(cls: type) -> None:
     @rayraft.by_key("rows")
     class Cache(cls):
@@ -351,7 +353,7 @@ def test_reading_or_deleting_rows_of_another_shard_key_does_not_block_a_reshard(
 
 
 @for_both_mails
-def test_command_that_writes_a_row_outside_its_shard_key_raises_only_during_a_reshard(cls: type) -> None:
+def test_old_entry_that_writes_a_row_outside_its_shard_key_raises_only_during_a_reshard(cls: type) -> None:
     shards = filled(cls)
     resume = pause_before(shards, STORE_PAGE)
     stays, moves = staying_user(shards), moving_user(shards)

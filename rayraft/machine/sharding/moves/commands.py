@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 import reprlib
-from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
@@ -27,6 +26,7 @@ from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.disk.rows import RowStore
 from rayraft.machine.pickling.unpickling import loads_call
 from rayraft.machine.sharding.by_key import check_reshardable
+from rayraft.machine.sharding.isolation.calls import KeyIsolation
 from rayraft.machine.sharding.moves.definitions import check_definitions, class_id, loads_for
 from rayraft.machine.sharding.moves.index import RowIndex, SlotView
 from rayraft.machine.sharding.moves.pages import Page, encode_page, read_page, store_page
@@ -54,7 +54,6 @@ from rayraft.machine.sharding.moves.state import (
 from rayraft.machine.sharding.moves.strays import (
     KEY_ADVICE,
     MAX_INITIAL_ROWS,
-    StrayWatch,
     StrayWrite,
     is_initial_row,
     is_resolved,
@@ -151,8 +150,7 @@ class Mover:
         self._confirmed_move: MoveState | None = None  # spares a second operator's page another reload
         self._object: Any = None
         self._names: Mapping[ModuleAndName, type] = {}
-        self._watch: StrayWatch | None = None
-        self._call_counts = Counter[str]()
+        self._isolation: KeyIsolation | None = None
 
     @property
     def _shard(self) -> Shard:
@@ -164,7 +162,7 @@ class Mover:
         """Use a new object, and return the commands. ``names`` holds the classes shipped with it."""
         self._object, self._names = obj, names
         is_watched = has_partitions(type(obj)) and not writes_only_routed_keys(type(obj))
-        self._watch = StrayWatch(self._services, self._rows, obj, self._call_counts) if is_watched else None
+        self._isolation = KeyIsolation(self._services, obj) if is_watched else None
         steps: dict[str, Callable[..., msgspec.Struct]] = {
             PREPARE_RESHARD: self.prepare,
             BEGIN_SENDING: self.begin_sending,
@@ -176,10 +174,18 @@ class Mover:
         }
         return {name: partial(_encoded, step) for name, step in steps.items()}
 
-    def command(self, name: str, route: Route | None) -> Callable[..., Any]:
-        """Return a method of the object, watched for stray writes if it can make any."""
+    def command(self, name: str, route: Route | None, *, is_timer: bool = False) -> Callable[..., Any]:
+        """Return a method of the object, confined to the rows of its keys if it can reach others."""
         method = synchronous(getattr(self._object, name))
-        return method if self._watch is None else partial(self._watch.run, name, method, route)
+        if self._isolation is None:
+            return method
+        return partial(self._isolation.run_command, name, method, route, is_timer)
+
+    def query(self, name: str, route: Route | None, method: Callable[..., Any]) -> Callable[..., Any]:
+        """Like `command`, for a function that only reads: a query, or the guard of the method ``name``."""
+        if self._isolation is None or route is None:
+            return method
+        return partial(self._isolation.run_query, name, method, route)
 
     def defers_expiry(self, method: str, args: tuple[Any, ...]) -> bool:
         """Return whether a timer's call would delete a moving key, in which case it runs after the move."""
@@ -200,7 +206,6 @@ class Mover:
     def after_upgrade(self, routes: Mapping[str, Route]) -> None:
         shard = self._shard
         shard.row_index = self._rows.on_write = None
-        self._call_counts.clear()
         if shard.stray_write is not None and is_resolved(StrayWrite(*shard.stray_write), self._object, routes):
             shard.stray_write = None
 

@@ -1,0 +1,367 @@
+"""Refuse a call that uses a `by_key` row of another key, and revert what it has changed so far.
+
+| A call | may look up | may write |
+| --- | --- | --- |
+| with keys | the keys that this shard owns | the rows in the slots of its keys |
+| of a timer | the keys that this shard owns | the keys that this shard owns |
+| to all shards | any key | the keys that this shard owns |
+
+A write is judged by slot and not by shard, so it does not succeed only because two keys happen to share a shard. A
+group that owns every key gives the right answer to any call. It only records a stray write, so that `reshard` refuses.
+"""
+
+from __future__ import annotations
+
+import reprlib
+from collections.abc import Callable, Iterator
+from contextlib import nullcontext, suppress
+from typing import Any
+
+from rayraft.errors import BadCall
+from rayraft.formats.stray_writes import LegacyStrayWatch
+from rayraft.machine.api.apply_context import APPLY_CONTEXT
+from rayraft.machine.api.services import Services
+from rayraft.machine.disk.disk_dict import DiskDict, stored_table_of
+from rayraft.machine.disk.keys import decode_key, encode_key
+from rayraft.machine.disk.rows import TABLE_PREFIX_BYTES, RowFault
+from rayraft.machine.disk.tables import MISSING, StoredTable
+from rayraft.machine.disk.values import record_hash
+from rayraft.machine.hashing.content import content_digest
+from rayraft.machine.sharding.by_key import declared_attributes
+from rayraft.machine.sharding.isolation.interception import Interceptions, Listener, stored_value
+from rayraft.machine.sharding.isolation.undo import SCALAR_TYPES, KeyChanges, UndoLog, is_same
+from rayraft.machine.sharding.moves.partitions import KEY_VALUE_DATA, NO_SLOT, is_key_value, slot_for_row
+from rayraft.machine.sharding.moves.strays import describe_access, record_stray_write
+from rayraft.machine.sharding.routes import Route
+from rayraft.machine.wire.requests import ISOLATION_RULES
+
+_REMEDY = (
+    'Give rows that are used together one hash tag, as in "{team}/ann" and "{team}/bob", or start a row\'s key with '
+    "the routing key, as in (user, 7). Otherwise, make one call for each key, or list the keys with keys="
+)
+
+
+class KeyIsolation:
+    """Runs the methods of a user's partitioned object."""
+
+    def __init__(self, services: Services, obj: Any) -> None:
+        self._services = services
+        self._object = obj
+        self._attributes = (KEY_VALUE_DATA,) * is_key_value(obj) + declared_attributes(type(obj))
+        self._legacy = LegacyStrayWatch(services, obj, self._attributes)
+
+    def run_command(
+        self, name: str, method: Callable[..., Any], route: Route | None, is_timer: bool, /, *args: Any, **kwargs: Any
+    ) -> Any:
+        keys = _keys_of(route, args, kwargs)
+        if APPLY_CONTEXT.rules < ISOLATION_RULES:
+            return self._legacy.run(name, method, route, keys, args, kwargs)
+        if keys is None and self._services.shard.owns_every_key:
+            return method(*args, **kwargs)
+        command = _Command(self._services, self._object, name, route, keys)
+        command.checks_reads = command.is_strict and (keys is not None or is_timer)
+        return command.run(self._attributes, method, args, kwargs)
+
+    def run_query(self, name: str, method: Callable[..., Any], route: Route, /, *args: Any, **kwargs: Any) -> Any:
+        """Run a query, or the guard of a command."""
+        is_old_entry = APPLY_CONTEXT.is_in_guard and APPLY_CONTEXT.rules < ISOLATION_RULES
+        if is_old_entry or self._services.shard.owns_every_key or (keys := _keys_of(route, args, kwargs)) is None:
+            return method(*args, **kwargs)
+        return _Call(self._services, self._object, name, route, keys).run(self._attributes, method, args, kwargs)
+
+
+def _keys_of(route: Route | None, args: tuple[Any, ...], kwargs: dict[str, Any]) -> list[Any] | None:
+    try:
+        return None if route is None else route.all_keys(args, kwargs)
+    except Exception:  # the method reports invalid arguments
+        return None
+
+
+class _Call:
+    """A call whose lookups are checked. A refusal stands even if the method catches it."""
+
+    def __init__(self, services: Services, obj: Any, name: str, route: Route | None, keys: list[Any] | None) -> None:
+        self._services = services
+        self._shard = services.shard
+        self._object = obj
+        self._name = name
+        self._route = route
+        self._keys = keys
+        self._slots: set[int] | None = None
+        self._interceptions = Interceptions()
+        self._containers: dict[str, Any] = {}  # by attribute: a dict, a set or a `StoredTable`
+        self._refusal = ""
+        self.has_iterated = False
+
+    def run(self, attributes: tuple[str, ...], method: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+        self._find_containers(attributes)
+        try:
+            for attribute, container in self._containers.items():
+                self._interceptions.add(container, _Lookups(self, attribute, container))
+            return method(*args, **kwargs)
+        finally:
+            self._interceptions.end()
+            if self._refusal:
+                raise self._error()
+
+    def _find_containers(self, attributes: tuple[str, ...]) -> None:
+        for attribute in attributes:
+            if (container := _container_of(self._object, attribute)) is not None:
+                self._containers[attribute] = container
+
+    def _is_own(self, key: Any) -> bool:
+        """Return whether a row moves with one of the call's keys."""
+        if not self._keys:
+            return False
+        if key is self._keys[0] and type(key) is str:  # the common case needs no hashing
+            return True
+        if self._slots is None:
+            self._slots = {*map(slot_for_row, self._keys)} - {NO_SLOT}
+        return slot_for_row(key) in self._slots
+
+    def _is_elsewhere(self, key: Any) -> bool:
+        if self._is_own(key):
+            return False
+        slot = slot_for_row(key)
+        return slot != NO_SLOT and not self._shard.serves(slot)
+
+    def _is_listed(self, key: Any) -> bool:
+        """Return whether the call may have found a key by iterating.
+
+        Every shard has the rows that ``__init__`` creates, so a correct loop can meet keys of other shards.
+        """
+        return self.has_iterated and self._is_present(key)
+
+    def _is_present(self, key: Any) -> bool:
+        return any(_has_row(container, key) for container in self._containers.values())
+
+    def check_read(self, attribute: str, key: Any) -> None:
+        if not self._is_elsewhere(key) or self._is_listed(key):
+            return
+        # A query can get back the stray rows that an earlier version has stored. Nodes need not agree on the record.
+        if not APPLY_CONTEXT.is_in_guard and self._shard.stray_write is not None and self._is_present(key):
+            return
+        self._refuse("used", attribute, key)
+
+    def _refuse(self, verb: str, attribute: str, key: Any) -> None:
+        self._note_refusal(verb, attribute, key)
+        raise self._error()
+
+    def _note_refusal(self, verb: str, attribute: str, key: Any) -> None:
+        if not self._refusal:
+            self._refusal = describe_access(self._object, self._name, self._keys, verb, attribute, key)
+            if slot_for_row(key) == NO_SLOT:
+                self._refusal += ", but a key must be a string, bytes, an integer or a tuple that starts with one"
+            else:
+                self._refusal += f", but the key {reprlib.repr(key)} can belong to another shard"
+
+    def _error(self) -> BadCall:
+        return BadCall(f"{self._refusal}. The call was refused, and this shard is as it was before. {_REMEDY}")
+
+
+class _Command(_Call):
+    """A call whose writes are checked too. Whether it is refused depends only on the log and the state."""
+
+    checks_reads = False
+
+    def __init__(self, services: Services, obj: Any, name: str, route: Route | None, keys: list[Any] | None) -> None:
+        super().__init__(services, obj, name, route, keys)
+        self.is_strict = not self._shard.owns_every_key  # otherwise nothing is refused, so nothing needs an undo
+        self._tables: dict[bytes, str] = {}  # attributes by table prefix
+        self._missed_row: tuple[str, Any] | None = None  # the last key of another shard that was looked up
+
+    def run(self, attributes: tuple[str, ...], method: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+        rows = self._services.rows
+        self._find_containers(attributes)
+        self._log = UndoLog(self._interceptions, [self._object, *self._containers.values()])
+        checkpoint = None
+        try:
+            # Only a refusal rolls the rows back. Any other exception keeps the command's changes, as in Python.
+            with rows.transaction() if self.is_strict and rows.in_use and not rows.in_transaction else nullcontext():
+                try:
+                    checkpoint = self._begin()
+                    result, error = self._call(method, args, kwargs)
+                finally:
+                    self._interceptions.end()
+                    rows.check_write = None
+                self._check_afterward(attributes, error)
+                if self._refusal:
+                    raise self._error()
+        except BadCall:
+            if checkpoint is not None:
+                self._log.undo()
+                self._services.roll_back(checkpoint)
+            raise
+        if error is not None:
+            raise error
+        return result
+
+    def _begin(self) -> tuple[Any, ...] | None:
+        """Start listening, and save what a refusal has to restore. Return the services' checkpoint."""
+        log = self._log
+        for attribute, container in self._containers.items():
+            if isinstance(container, StoredTable):
+                self._tables[container.prefix] = attribute
+                self._services.rows.check_write = self._check_disk_write
+                self._interceptions.add(container, _Lookups(self, attribute, container))
+                log.save(getattr(self._object, attribute))
+                continue
+            if self.is_strict:
+                log.save_attributes_of_subclass(container)
+            changes = _RowChanges(self, attribute, container, log)
+            log.add(changes)
+            self._interceptions.add(container, changes)
+        if not self.is_strict:
+            return None
+        for value in log.save_fields(self._object):
+            log.save(value)
+        return self._services.checkpoint(log.save)
+
+    def _call(self, method: Callable[..., Any], args: Any, kwargs: Any) -> tuple[Any, BaseException | None]:
+        """Return the result or the exception, once the values from DiskDicts are stored and so have been checked."""
+        rows = self._services.rows
+        try:
+            try:
+                return method(*args, **kwargs), None
+            finally:
+                self._interceptions.end()
+                if rows.open_values:
+                    rows.store_open_values()
+        except RowFault:
+            raise
+        except BaseException as error:
+            return None, error
+
+    def may_write(self, key: Any) -> bool:
+        if self._keys is not None:
+            return self._is_own(key)
+        slot = slot_for_row(key)
+        if slot != NO_SLOT and self._shard.serves(slot):
+            return True
+        return self._is_listed(key) and not self._shard.is_moving(slot)
+
+    def check_read(self, attribute: str, key: Any) -> None:
+        if not self.is_strict or not self._is_elsewhere(key) or self._is_listed(key):
+            return
+        if self.checks_reads:
+            self._refuse("used", attribute, key)
+        self._missed_row = attribute, key
+
+    def check_write(self, attribute: str, key: Any) -> None:
+        if not self.may_write(key):
+            self._note_stray_write(attribute, key)
+            if self.is_strict:
+                raise self._error()
+
+    def _note_stray_write(self, attribute: str, key: Any) -> None:
+        if self.is_strict:
+            self._note_refusal("wrote", attribute, key)
+        else:
+            record_stray_write(self._shard, self._object, self._name, self._route, self._keys, attribute, key)
+
+    def _check_disk_write(self, row_key: bytes, is_unchanged: Callable[[], bool] = lambda: False) -> bool:
+        """Return whether to write a row. ``is_unchanged`` is costly, so only a stray row needs it."""
+        attribute = self._tables.get(row_key[:TABLE_PREFIX_BYTES])
+        if attribute is None or self.may_write(key := decode_key(row_key[TABLE_PREFIX_BYTES:])):
+            return True
+        if is_unchanged():
+            return False
+        self.check_write(attribute, key)
+        return True
+
+    def _check_afterward(self, attributes: tuple[str, ...], error: BaseException | None) -> None:
+        """Find what no listener hears of: changes in place, and the rows of a container that has replaced another."""
+        if (row := self._log.changed_foreign_row()) is not None:
+            self._note_stray_write(*row)
+        if self._missed_row is not None and isinstance(error, KeyError) and error.args == self._missed_row[1:]:
+            self._note_refusal("used", *self._missed_row)
+        for attribute in attributes:
+            old = self._containers.get(attribute)
+            new = _container_of(self._object, attribute)
+            if new is old or new is None:
+                continue
+            if strays := [key for key in _changed_keys(old, new) if not self.may_write(key)]:
+                self._note_stray_write(attribute, min(strays, key=repr))  # a set's order differs between nodes
+
+
+class _Lookups(Listener):
+    def __init__(self, call: _Call, attribute: str, container: Any) -> None:
+        self._call = call
+        self._attribute = attribute
+        self._is_on_disk = isinstance(container, StoredTable)
+
+    def on_read(self, key: Any) -> None:
+        self._call.check_read(self._attribute, decode_key(key) if self._is_on_disk else key)
+
+    def on_iteration(self) -> None:
+        self._call.has_iterated = True
+
+
+class _RowChanges(KeyChanges):
+    """Checks and saves what a command does to a `by_key` dict or set."""
+
+    def __init__(self, command: _Command, attribute: str, container: Any, log: UndoLog) -> None:
+        super().__init__(container, log)
+        self._command = command
+        self._attribute = attribute
+
+    def on_read(self, key: Any) -> None:
+        self._command.check_read(self._attribute, key)
+
+    def on_write(self, key: Any) -> None:
+        self._command.check_write(self._attribute, key)
+
+    def on_iteration(self) -> None:
+        self._command.has_iterated = True
+
+    def on_change(self, key: Any, old: Any) -> None:
+        if self._command.is_strict:
+            super().on_change(key, old)
+
+    def on_value(self, key: Any, value: Any) -> None:
+        if type(value) in SCALAR_TYPES:
+            return
+        if not self._command.may_write(key):
+            self._log.save(value, foreign=(self._attribute, key))
+        elif self._command.is_strict:
+            self._log.save(value)
+
+
+def _container_of(obj: Any, attribute: str) -> Any:
+    """Return the dict, set or table with an attribute's rows, or None. `reshard` reports an invalid attribute."""
+    container = getattr(obj, attribute, None)
+    if type(container) is DiskDict:
+        return stored_table_of(container)
+    return container if issubclass(type(container), (dict, set)) else None
+
+
+def _has_row(container: Any, key: Any) -> bool:
+    with suppress(TypeError, ValueError):  # the container cannot hold such a key
+        if isinstance(container, StoredTable):
+            return container.record(encode_key(key)) is not None
+        return stored_value(container, key) is not MISSING
+    return False
+
+
+def _changed_keys(old: Any, new: Any) -> Iterator[Any]:
+    """Yield the keys whose rows a new container has added or changed. ``old`` may be None."""
+    is_on_disk = isinstance(new, StoredTable)
+    keys = [decode_key(key) for key, _ in new.records(b"")] if is_on_disk else list(new)
+    for key in keys:
+        if old is None or not _has_row(old, key):
+            yield key
+        elif is_on_disk and isinstance(old, StoredTable):
+            encoded = encode_key(key)
+            if record_hash(old.record(encoded) or b"") != record_hash(new.record(encoded)):
+                yield key
+        elif not _is_equal(_value_of(old, key), _value_of(new, key)):
+            yield key
+
+
+def _value_of(container: Any, key: Any) -> Any:
+    return container.get(encode_key(key)) if isinstance(container, StoredTable) else stored_value(container, key)
+
+
+def _is_equal(old: Any, new: Any) -> bool:
+    """Return whether a row has kept its content, since a command may rebuild a container from copies."""
+    return is_same(old, new) or content_digest(old) == content_digest(new)
