@@ -22,6 +22,7 @@ def test_the_files_of_a_backup_hold_all_keys(sample: Path, night: str, tmp_path:
     for file in verify_complete(sample / night):
         group = StoredGroup(tmp_path / file.name, plant(file, tmp_path / file.name))
         found.update(group.catch_up().machine.machine.instance.obj.scan())
+        group.close()
     assert found == dict.fromkeys(KEYS, night)
 
 

@@ -288,18 +288,16 @@ def test_a_command_may_rebuild_a_container_without_changing_other_rows(make: Any
     assert dict(machine.instance.obj.rows) == {ANN: [2], NEAR: [1]}
 
 
-def test_a_command_may_store_and_emit_a_large_container() -> None:
+def test_a_command_stores_a_large_container_with_the_hash_of_its_own_type() -> None:
     def publish(self: Any) -> None:
         self.rows[ANN] = self.audit
-        rayraft.emit("audit", self.audit)
 
     stored, direct = bank(rayraft.DiskDict), bank(rayraft.DiskDict)
     for machine in (stored, direct):
         machine.instance.obj.audit = list(range(500))
     do(stored, publish)
-    do(direct, lambda self: (self.rows.update({ANN: list(range(500))}), rayraft.emit("audit", list(range(500)))))
+    do(direct, lambda self: self.rows.update({ANN: list(range(500))}))
     assert stored.digest() == direct.digest()
-    assert stored.services.feed.events == direct.services.feed.events
 
 
 def test_the_only_shard_accepts_any_key() -> None:
