@@ -181,6 +181,18 @@ def test_changes_in_place_are_reverted(make: Any, size: int, key: str) -> None:
     assert machine.instance.obj.rows[ANN] == Account(100, history)
 
 
+def test_refusal_reverts_a_disk_value_that_an_attribute_refers_to() -> None:
+    def change(self: Any) -> None:
+        self.rows.pop(ANN)[1].append(1)
+        self.rows[FAR] = 1
+
+    machine = bank(rayraft.DiskDict, [[], []])
+    do(machine, lambda self: self.audit.append(self.rows[ANN][0]))
+    assert_refused(machine, change)
+    do(machine, lambda self: self.audit[0].append(2))
+    assert machine.instance.obj.rows[ANN] == [[2], []]
+
+
 def test_change_to_another_row_in_a_loop_is_refused() -> None:
     assert_refused(bank(value=[]), lambda self: [each.append(1) for each in self.rows.values()])
 

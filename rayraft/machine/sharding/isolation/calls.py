@@ -192,6 +192,8 @@ class _Command(_Call):
                 self._log.undo()
                 self._services.roll_back(checkpoint)
             raise
+        finally:
+            self._log.close()
         if error is not None:
             raise error
         return result

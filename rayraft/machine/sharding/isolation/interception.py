@@ -17,7 +17,7 @@ from typing import Any, Final
 from rayraft.machine.disk.tables import MISSING, StoredTable
 
 _TYPE_OFFSET: Final = object.__basicsize__ - ctypes.sizeof(ctypes.c_void_p)  # the last field of an object's header
-_BUILT_IN_VIEWS: Final = type({}.keys()), type({}.values()), type({}.items())
+_BUILT_IN_VIEWS: Final[tuple[type, ...]] = type({}.keys()), type({}.values()), type({}.items())
 
 
 class Listener:
@@ -68,7 +68,7 @@ class Interceptions:
     def add(self, container: Any, listener: Listener) -> None:
         """Listen to a dict, set, list, deque or `StoredTable`, unless it already has a listener."""
         if id(container) not in _listeners:
-            cls = type(container)
+            cls: type = type(container)
             subclass = _intercepting_subclass(cls)
             self._containers.append((container, cls))
             _listeners[id(container)] = listener
@@ -125,7 +125,7 @@ def _hook(hooks: type, names: str, before: Callable[..., tuple[Any, ...]]) -> No
 
     def define(name: str) -> None:
         def method(self: Any, /, *args: Any, **kwargs: Any) -> Any:
-            inherited = getattr(super(hooks, self), name)  # type: ignore[arg-type]
+            inherited = getattr(super(hooks, self), name)
             return inherited(*before(self, *args), **kwargs)
 
         setattr(hooks, name, method)

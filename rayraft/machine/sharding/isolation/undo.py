@@ -116,7 +116,7 @@ class UndoLog:
         if kind is DiskDict:  # a transaction of the rows reverts its items
             self.save_fields(value)
             self.save_fields(value._table)
-            return ()
+            return [getattr(value._table, "kept", None)]  # the values that stay in memory
         if kind in _BASIC_CONTAINERS:
             image = _Content(value, kind)
             self.add(image, foreign)
@@ -142,6 +142,10 @@ class UndoLog:
         """Restore everything. The interceptions must have ended."""
         for image, _ in reversed(self._images):
             image.restore()
+
+    def close(self) -> None:
+        """Let go of the saved values at once, although the listeners and the log refer to each other."""
+        self._images.clear()
 
 
 @cache
@@ -179,7 +183,7 @@ class _Fields(Image):
 
     def _read_slots(self) -> dict[Any, Any]:
         values = {}
-        for slot in _slots_of(type(self._object)):
+        for slot in _slots_of(own_type(self._object)):
             with suppress(AttributeError):
                 values[slot] = slot.__get__(self._object)
         return values
@@ -269,7 +273,7 @@ class KeyChanges(Listener, Image):
 
     def restore(self) -> None:
         container = self._container
-        kind, *_ = _layout(type(container))
+        kind, *_ = _layout(own_type(container))
         for key, old in self._old_values.items():
             if kind is set:
                 (set.discard if old is MISSING else set.add)(container, key)
