@@ -123,7 +123,8 @@ def temporary_group(disks: DataDirSettings, cls: type = KeyValue, **options: Any
     """Start a group with `start` options. On exit, shut it down and delete its data unless ``keep`` is set."""
     with disks.node_directory() as directory:
         name = temporary_group_name()
-        handle: Handle = start(cls, name=name, data_dir=directory, **{"allow_colocated": True, **options})
+        options = {"allow_colocated": True, "allow_ephemeral": True, **options}
+        handle: Handle = start(cls, name=name, data_dir=directory, **options)
         try:
             yield handle
         except Exception:

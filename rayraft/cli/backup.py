@@ -129,6 +129,14 @@ def restore(
             "then take the group down.",
         ),
     ] = False,
+    allow_ephemeral: Annotated[
+        bool,
+        flag(
+            "--allow-ephemeral",
+            help="Restore without an archive to storage that will be deleted, such as an emptyDir volume or the disk "
+            "of an autoscaled worker.",
+        ),
+    ] = False,
     address: RayAddressOption = None,
     at: Annotated[
         str | None,
@@ -167,6 +175,7 @@ def restore(
             nodes=nodes,
             data_dir=data_dir,
             allow_colocated=allow_colocated,
+            allow_ephemeral=allow_ephemeral,
             at=restore_at,
             archive=new_archive,
             settings=None if replay_check is None else Settings(replay_check=replay_check.level),

@@ -5,9 +5,9 @@ They replay their logs with the class passed to `start`. Their identities at mos
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 
+from rayraft.errors import BadConfiguration
 from rayraft.machine.code.classes import (
     PYTHON_VERSION,
     read_attached_sources,
@@ -17,8 +17,6 @@ from rayraft.machine.code.fingerprint import code_digest
 from rayraft.machine.code.modules import legacy_keyvalue_sources, unpack_sources
 from rayraft.ray.startup.initial_class import attach_module_sources, open_initial_class, wrong_class_error
 from rayraft.storage.guards.identity import FoundingClass, Identity
-
-log = logging.getLogger("rayraft")
 
 
 def guess_initial_class(given: bytes, identity: Identity) -> tuple[bytes, bool]:
@@ -38,11 +36,13 @@ def guess_initial_class(given: bytes, identity: Identity) -> tuple[bytes, bool]:
     return given, (cls.__name__, code_digest(cls)) == (founding.name, founding.code)
 
 
-def may_replay_with(group: str, given: FoundingClass, recorded: Sequence[FoundingClass]) -> bool:
+def may_replay_with(
+    group: str, given: FoundingClass, recorded: Sequence[FoundingClass], *, accepts_edits: bool
+) -> bool:
     """Return whether the nodes that have no stored class, if any, may replay their logs with ``given``.
 
     They may not if ``given`` is edited and another node has stored the class. Raises BadConfiguration if ``given``
-    lacks a command that may be in their logs. Warn if `code_digest` shows that they would run edited code.
+    lacks a command that may be in their logs, or if `code_digest` shows an edit and the caller has not accepted it.
     """
     if any(known.kept for known in recorded) and any(not known.kept and known.code != given.code for known in recorded):
         return False
@@ -52,12 +52,10 @@ def may_replay_with(group: str, given: FoundingClass, recorded: Sequence[Foundin
     for known in recorded:
         if known.kept or known.python != given.python or "" in (known.code, given.code):
             continue
-        if known.code != given.code:
-            log.warning(
+        if known.code != given.code and not accepts_edits:
+            raise BadConfiguration(
                 f"the code of {given.name} was edited since {group!r} was bootstrapped by a version of rayraft that "
-                "did not store it. The edited code now replays the group's log and may reach a different state. If "
-                "you still have the old code, shut the group down, start it once with the old code so that it is "
-                f"stored, and then start it with the new code. Otherwise, call handle.cluster.upgrade({given.name})"
+                "did not store it, so replaying the group's log could reach a different state. Start it once with the "
+                "old code, which is then stored, and shut it down. If the old code is lost, pass upgrade=True"
             )
-            break
     return True

@@ -1,4 +1,4 @@
-"""The ``args`` and ``kwargs`` of `start`: Ray's objects in them, and the warning when they are ignored."""
+"""The ``args`` and ``kwargs`` of `start`: Ray's objects in them, and the error if they have changed."""
 
 from __future__ import annotations
 
@@ -6,12 +6,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import ray
-from ray.actor import ActorHandle
 
-from rayraft.client.handle import Handle
 from rayraft.errors import BadConfiguration
-from rayraft.machine.hashing.content import state_content
-from rayraft.machine.pickling.external_objects import Foreign
 
 
 def resolve_references(
@@ -35,18 +31,9 @@ def resolve_references(
     return args, kwargs or {}
 
 
-def argument_content(value: Any) -> Any:
-    """Return what to hash in place of a part of an argument. Handles count only by what they refer to."""
-    if isinstance(value, Foreign):
-        return value.kind, value.key
-    if isinstance(value, Handle):
-        return Handle, value.name
-    return repr(value) if isinstance(value, (ActorHandle, ray.ObjectRef)) else state_content(value)
-
-
-def ignored_arguments_warning(name: str, changed: Sequence[str]) -> str:
-    return (
-        f"the args and kwargs passed to start differ from those that {name!r} was created with (changed: "
-        f"{', '.join(changed)}), and are ignored, because __init__ runs only once. Set the new values with a command, "
-        "or create another object with a new name and data_dir. To silence this, pass the original arguments or none"
+def changed_arguments_error(name: str, changed: Sequence[str]) -> BadConfiguration:
+    return BadConfiguration(
+        f"{name!r} was created with other args and kwargs (changed: {', '.join(changed)}), and __init__ runs only "
+        "once, so yours would be ignored. To use the stored object, pass the original arguments, none, or "
+        "allow_changed_args=True, and set new values with a command. For a new object, choose another name and data_dir"
     )

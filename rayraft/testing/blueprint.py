@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import logging
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
@@ -15,18 +14,18 @@ from rayraft.machine.checks.background_work import describe_constructor_error
 from rayraft.machine.checks.determinism import Evidence, find_first_divergence, snapshot_of
 from rayraft.machine.checks.lint import determinism_warning, warn_of_ray_work_and_sleeps
 from rayraft.machine.code.class_state import ClassState, class_state_warning
-from rayraft.machine.code.initial_arguments import changed_parameters, load_arguments
+from rayraft.machine.code.initial_arguments import PlainArguments, changed_parameters, plain_arguments
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.by_value import pickle_with_visitor
 from rayraft.machine.pickling.unpickling import ShippedClasses, loads
 from rayraft.machine.replicated import ReplicatedMachine
+from rayraft.machine.wire.requests import LATEST_RULES
 from rayraft.raft.types import Entry
 from rayraft.ray.admin.notices import warn_once
-from rayraft.ray.constructor_arguments import argument_content, ignored_arguments_warning
+from rayraft.ray.constructor_arguments import changed_arguments_error
 from rayraft.ray.startup.options import pickle_initial_class
 
-log = logging.getLogger("rayraft")
 DIVERGENCE_SEARCH_TIMEOUT_SECONDS = 30.0  # time limit for identifying a nondeterministic command
 _linted_classes: WeakSet[type] = WeakSet()
 
@@ -41,6 +40,9 @@ class Blueprint:
         self._class_state = ClassState(cls, empty=self.is_builtin)
         self._shipped_classes = ShippedClasses()
         self._initial_state = b""
+        self._plain_arguments = PlainArguments({}, [])
+        with suppress(TypeError, ValueError):  # `build` reports arguments that do not fit
+            self._plain_arguments = plain_arguments(cls, args, kwargs)
         pickle_with_visitor((cls, args, kwargs), self._remember_class)
 
     def _remember_class(self, value: Any) -> None:
@@ -60,12 +62,10 @@ class Blueprint:
             for warning in filter(None, (class_state_warning(self.cls), determinism_warning(self.cls))):
                 warn_once(warning, warning)
 
-    def warn_about_changed_arguments(self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-        founding = self._pickled_class_and_arguments
-        with suppress(Exception):  # they are ignored, so they need not be comparable
-            stored, given = load_arguments(founding, pickle_with_visitor((args, kwargs)), self._shipped_classes)
-            if changed := changed_parameters(self.cls, self.cls, stored, given, argument_content):
-                log.warning("%s", ignored_arguments_warning(name, changed))
+    def check_arguments(self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        """Raise BadConfiguration if the object was created from other arguments."""
+        if changed := changed_parameters(self._plain_arguments, self.cls, args, kwargs):
+            raise changed_arguments_error(name, changed)
 
     def build(self) -> ReplicatedMachine:
         """Return the initial state machine. A user's constructor runs only once. Raises BadConfiguration."""
@@ -91,7 +91,9 @@ class Blueprint:
                 f"{self.cls.__name__} cannot be created from args and kwargs: {describe_constructor_error(error)}"
             ) from error
         machine.snapshots.check_picklable()
-        return ReplicatedMachine(machine)
+        replicated = ReplicatedMachine(machine)
+        replicated.sessions.rules = LATEST_RULES
+        return replicated
 
     def verify_replay(self, entries: list[Entry], digest: bytes) -> None:
         """Raise StateDiverged unless replaying ``entries`` on a second replica produces ``digest``."""

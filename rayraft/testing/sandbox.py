@@ -80,7 +80,7 @@ class Sandbox:
             timeout: The timeout for calls through the handle, in real time.
             verify: Whether `restart` and `close` replay the log on a second object and compare the two.
             deployment: Other arguments of `rayraft.start`, such as ``nodes`` and ``data_dir``. They are ignored, except
-                for ``shards``, which is rejected.
+                for ``allow_changed_args``, and ``shards``, which is rejected.
         """
         self._check_open()
         _check_deployment(deployment)
@@ -96,9 +96,8 @@ class Sandbox:
                 f"{name!r} already runs another class in this sandbox, {group.blueprint.cls.__qualname__}: use a "
                 "different name"
             )
-        elif args or kwargs:
-            with replica_execution_context():
-                group.blueprint.warn_about_changed_arguments(name, args, kwargs)
+        elif (args or kwargs) and not deployment.get("allow_changed_args"):
+            group.blueprint.check_arguments(name, args, kwargs)
         return cast("Instance", group.connect(timeout, getattr(deployment.get("settings"), "client", None)))
 
     @overload

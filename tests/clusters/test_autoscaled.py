@@ -26,8 +26,9 @@ def test_autoscaler_adds_a_machine_that_matches_the_placement(tmp_path: Path) ->
 def grow(path: Path) -> None:
     with autoscaled({"other": {}, "raft": {"labels": WORKERS, "max_workers": 2}}) as cluster:
         timeouts = {"timeout": WAIT_TIMEOUT, "start_timeout": WAIT_TIMEOUT}
+        options = {"name": "kv", "nodes": 1, "data_dir": path, "placement": PLACEMENT, "allow_ephemeral": True}
         with redirect_stderr(io.StringIO()) as said:
-            kv = rayraft.start(rayraft.KeyValue, name="kv", nodes=1, data_dir=path, placement=PLACEMENT, **timeouts)
+            kv = rayraft.start(rayraft.KeyValue, **options, **timeouts)
         assert "'kv' is waiting for 1 more machine from the autoscaler" in said.getvalue()
         (first,) = cluster.workers()
         assert homes(kv.cluster) == {1: first}

@@ -7,6 +7,7 @@ import re
 import shlex
 import subprocess
 import sys
+import textwrap
 from pathlib import Path
 
 import pytest
@@ -103,14 +104,15 @@ def test_notebook_state_survives_reruns_edits_and_a_kernel_restart(head: dict[st
 
     define, edit, move = map(smaller, CELLS)
     (tmp_path / "scoring.py").write_text(FILES["scoring.py"])
-    first, rerun, refused = run_in_new_kernel(define, define, edit.replace("upgrade=True, ", "").split("print")[0])
+    attempt = textwrap.indent(edit.replace("upgrade=True, ", ""), "    ")
+    caught = f"try:\n{attempt}\nexcept rayraft.GroupExists as error:\n    print(error)"
+    first, rerun, refused = run_in_new_kernel(define, define, caught)
     assert "1" in first.splitlines()
     assert "2" in rerun.splitlines()
-    assert "keeps running its stored code" in refused
+    assert "is already running with other code" in refused
 
     restarted, edited, moved = run_in_new_kernel(define, edit, move)
     assert "3" in restarted.splitlines()
     assert shown(edit) in edited.splitlines()
     assert "4 9" in moved.splitlines()
     assert "now runs the edited code" in moved
-    assert "keeps running" not in rerun + restarted

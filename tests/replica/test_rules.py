@@ -96,6 +96,23 @@ def test_rules_wait_for_every_member_and_then_outlast_an_absent_one() -> None:
     assert restored.sessions.rules == LATEST_RULES
 
 
+def test_new_group_has_the_latest_rules_even_if_a_member_never_answers() -> None:
+    group = Group(Shop)
+    leader = group.elect()
+    voters = list(leader.raft.progress)
+    failed, survivor = group.followers()
+    group.kill(failed.raft.id)
+    leader.raft.progress[failed.raft.id].rules = None
+    for replica in (leader, survivor):
+        replica.log_time.start()
+    group.rest(3)
+    assert leader.log_time.shared_rules() == 0
+    leader.log_time.initial_rules.update(dict.fromkeys(voters, LATEST_RULES))
+    assert not leader.log_time.are_rules_unknown()
+    assert Caller(group, leader).run(leader, "schedule", HOUR) == 1
+    assert leader.machine.sessions.rules == LATEST_RULES
+
+
 @for_both_stores
 def test_invalid_ttl_in_a_command_changes_nothing(store_class: Any) -> None:
     class Sessions(store_class):  # type: ignore[misc]

@@ -1,4 +1,4 @@
-"""What `start` says about a constructor's background work, and about arguments that it ignores."""
+"""What `start` says about a constructor's background work, and about arguments that have changed."""
 
 from __future__ import annotations
 
@@ -53,26 +53,11 @@ def test_task_in_the_constructor_points_to_timers() -> None:
         sandbox.start(WithTask)
 
 
-def test_only_changed_arguments_cause_a_warning(caplog: pytest.LogCaptureFixture) -> None:
-    numpy = pytest.importorskip("numpy")
-
-    def config(*members: int) -> Any:
-        class Config:
-            def __init__(self) -> None:
-                self.members, self.weights = set(members), numpy.array([1.0, numpy.nan])
-
-        return {member: Config() for member in members}
-
+def test_changed_arguments_are_refused_unless_allowed() -> None:
     with Sandbox() as sandbox:
-        sandbox.start(Configured, args=([], config(0, 8))).note("changes the first argument")
+        sandbox.start(Configured, args=([],)).note("changes the first argument")
         sandbox.start(Configured)
-        sandbox.start(Configured, kwargs={"rate": 0.1, "config": config(8, 0), "notes": []})
-        assert not caplog.text
-        for args, changed in [
-            (([], config(0, 8), 0.2), "rate"),
-            (([], config(0, 9)), "config"),
-            (([1],), "notes, config"),
-            ((1, 2, 3, 4), "their number or names"),
-        ]:
-            sandbox.start(Configured, args=args)
-            assert f"(changed: {changed})" in caplog.messages[-1]
+        sandbox.start(Configured, kwargs={"rate": 0.1, "notes": []})
+        with pytest.raises(rayraft.BadConfiguration, match=r"\(changed: rate\).*allow_changed_args=True"):
+            sandbox.start(Configured, args=([], None, 0.2))
+        assert sandbox.start(Configured, args=([1],), allow_changed_args=True).all() == ["changes the first argument"]

@@ -66,6 +66,8 @@ def start_group(
         shards=shards,
         data_dir=data,
         placement=placement,
+        allow_ephemeral=True,
+        upgrade=False,  # a run switches between the versions
         settings=settings,
         archive=None if archive is None else Archive(archive, retention_days=ARCHIVE_RETENTION_DAYS),
         start_timeout=300,
@@ -215,6 +217,7 @@ def compare_restored_copy(archive: Path, data: Path, on_disk: bool) -> list[str]
             nodes=1,
             data_dir=data,
             placement=selector([HEAD]),
+            allow_ephemeral=True,
             supervise=False,
             timeout=60,
         )

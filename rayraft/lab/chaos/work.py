@@ -212,6 +212,7 @@ def start_workers(machines: Sequence[int], data: Path, directory: Path, gateway:
         nodes=COORDINATOR_NODE_COUNT,
         data_dir=data / COORDINATOR_GROUP_NAME,
         placement=selector(machines),
+        allow_ephemeral=True,
         settings=Settings(rebuild_after=2.0, snapshot_entries=1_000, snapshot_trailing=200),
         start_timeout=300,
     ).close()

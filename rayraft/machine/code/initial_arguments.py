@@ -1,54 +1,107 @@
-"""Compare the constructor arguments of a later `start` with those that the object was created from."""
+"""Compare the constructor arguments of a later start with those that the object was created from.
+
+Only plain values are compared: numbers, strings, and containers of them. Anything else, such as an array of random
+weights or a handle, may differ between two runs of one program.
+"""
 
 from __future__ import annotations
 
+import dataclasses
 import inspect
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
-from typing import Any
+from collections.abc import Collection, Mapping, Sequence
+from datetime import timedelta
+from decimal import Decimal
+from enum import Enum
+from fractions import Fraction
+from types import SimpleNamespace
+from typing import Any, NamedTuple
 
-from rayraft.machine.disk.rows import current_rows
-from rayraft.machine.hashing.digest import digest_of
-from rayraft.machine.pickling.unpickling import ShippedClasses, loads_call
+from rayraft.errors import BadConfiguration
+from rayraft.machine.pickling.arguments import PLAIN_TYPES
 
-Arguments = Sequence[Any]  # (args, kwargs)
-
-
-def load_arguments(founding: bytes, given: bytes, names: ShippedClasses) -> tuple[Arguments, Arguments]:
-    """Unpickle the stored and the given arguments with the same classes. Call this between commands.
-
-    The constructor's own copy is of no use, because the object may have kept and changed it.
-    """
-    with current_rows(None):
-        return loads_call(founding, names)[1:], loads_call(given, names)
+_SCALAR_TYPES = PLAIN_TYPES | {complex, Decimal, Fraction, timedelta}
+_NOT_PLAIN = ...  # stands for a value that is not compared, and keeps its identity when pickled
 
 
-def changed_parameters(
-    initial: type, current: type, stored: Arguments, given: Arguments, stand_in: Callable[[Any], Any]
-) -> list[str]:
-    """Name the parameters whose ``given`` values for the current class differ from those ``stored`` for the first."""
-    passed_before, old = _by_parameter(initial, *stored)
-    try:
-        passed_now, new = _by_parameter(current, *given)
-    except TypeError:
-        return ["their number or names"]
-    passed = [name for name in passed_before | passed_now if name in new]
-    return [name for name in passed if name not in old or not _is_equal(old[name], new[name], stand_in)]
+class PlainArguments(NamedTuple):
+    """The plain part of a constructor's arguments. Both fields can be unpickled without the user's code."""
+
+    values: dict[str, Any]  # by parameter, including the defaults
+    passed: list[str]  # the parameters that the caller has passed
 
 
-def _by_parameter(cls: type, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the arguments by name, without and with the defaults."""
-    bound = inspect.signature(cls).bind(*args, **kwargs)
-    passed = dict(bound.arguments)
+def plain_arguments(cls: type, args: Sequence[Any], kwargs: Mapping[str, Any]) -> PlainArguments:
+    """Return the plain part of the arguments in ``cls(*args, **kwargs)``. Raises TypeError if they do not fit."""
+    bound = inspect.signature(cls).bind_partial(*args, **kwargs)
+    passed = list(bound.arguments)
     bound.apply_defaults()
-    return passed, bound.arguments
+    values = {name: _plain_part(value, ()) for name, value in bound.arguments.items()}
+    return PlainArguments(values, passed)
 
 
-def _is_equal(one: Any, other: Any, stand_in: Callable[[Any], Any]) -> bool:
-    """Ignore the order of a dict, which may come from a set."""
-    with suppress(Exception):  # arrays have no truth value
-        if (one == other) is True:
-            return True
-    if type(one) is type(other) is dict and one.keys() == other.keys():
-        return all(_is_equal(value, other[key], stand_in) for key, value in one.items())
-    return digest_of(one, stand_in) == digest_of(other, stand_in)
+def changed_parameters(stored: PlainArguments, cls: type, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
+    """Name the parameters of ``cls`` for which ``args`` and ``kwargs`` have other plain values than ``stored``.
+
+    A parameter that an upgrade has added counts as stored with its default. Raises BadConfiguration if the arguments do
+    not fit the constructor.
+    """
+    try:
+        given = plain_arguments(cls, args, kwargs)
+    except TypeError as error:
+        raise BadConfiguration(f"the args and kwargs do not fit {cls.__name__}.__init__: {error}") from None
+    before = plain_arguments(cls, (), {}).values | stored.values
+    passed = {*stored.passed, *given.passed}
+    return [
+        name for name, value in given.values.items() if name in passed and _differs(before.get(name, _NOT_PLAIN), value)
+    ]
+
+
+def _plain_part(value: Any, parents: tuple[int, ...]) -> Any:
+    """Copy ``value`` with `_NOT_PLAIN` for its other parts. ``parents`` has the IDs of the containers around it."""
+    if type(value) in _SCALAR_TYPES:
+        return value
+    if id(value) in parents:  # it contains itself
+        return _NOT_PLAIN
+    parents = (*parents, id(value))
+    if isinstance(value, Enum):
+        return _plain_part(value.value, parents)
+    if isinstance(value, (list, tuple)):
+        items = tuple(_plain_part(item, parents) for item in value)
+        return _NOT_PLAIN if _has_nothing_plain(items) else items
+    if isinstance(value, (set, frozenset)):
+        members = frozenset(_plain_key(member, parents) for member in value)
+        return _NOT_PLAIN if _NOT_PLAIN in members else members
+    if isinstance(value, dict):
+        entries = {_plain_key(key, parents): _plain_part(item, parents) for key, item in value.items()}
+        return _NOT_PLAIN if _NOT_PLAIN in entries or _has_nothing_plain(entries.values()) else entries
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        names = [field.name for field in dataclasses.fields(value) if field.compare]
+        return SimpleNamespace(**{name: _plain_part(getattr(value, name, _NOT_PLAIN), parents) for name in names})
+    return _NOT_PLAIN
+
+
+def _plain_key(key: Any, parents: tuple[int, ...]) -> Any:
+    part = _plain_part(key, parents)
+    try:
+        hash(part)
+    except TypeError:  # a frozen dataclass
+        return _NOT_PLAIN
+    return part
+
+
+def _has_nothing_plain(parts: Collection[Any]) -> bool:
+    """Not even the length of such a container is compared: a list of workers may grow with the cluster."""
+    return bool(parts) and all(part is _NOT_PLAIN for part in parts)
+
+
+def _differs(old: Any, new: Any) -> bool:
+    """Compare two results of `_plain_part`."""
+    if old is _NOT_PLAIN or new is _NOT_PLAIN:
+        return False
+    if type(old) is type(new) is tuple:
+        return len(old) != len(new) or any(map(_differs, old, new))
+    if type(old) is type(new) is dict:
+        return old.keys() != new.keys() or any(_differs(item, new[key]) for key, item in old.items())
+    if type(old) is type(new) is SimpleNamespace:  # an upgrade may have added or removed a field
+        return any(_differs(item, getattr(new, name, _NOT_PLAIN)) for name, item in vars(old).items())
+    return bool(old != new) and repr(old) != repr(new)  # NaN is not equal to itself

@@ -3,7 +3,8 @@
 The new class may have attributes that the stored state lacks. To find them, one node constructs an instance with the
 group's initial arguments and compares the two. A missing attribute with a plain value (a constant, a lock or an empty
 container) is included in the upgrade, so it is the same on all nodes. Any other attribute must be set by a migration
-hook in the class, which `generate_migration_hook` writes for the user to paste.
+hook in the class, which `generate_migration_hook` writes for the user to paste. So must a new attribute
+beside one that the class has dropped, because that may be a renaming.
 """
 
 from __future__ import annotations
@@ -11,7 +12,8 @@ from __future__ import annotations
 import ast
 import inspect
 import textwrap
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
 from types import FunctionType
 from typing import Any, NamedTuple
 
@@ -57,7 +59,7 @@ def new_attributes(old: Any, loaded: LoadedClass, founding: bytes) -> NewAttribu
     ``old`` is the live object and is not modified. ``founding`` is the pickled initial class with its arguments. The
     objects are compared rather than their states, because ``__getstate__`` may return any form.
 
-    Raises UpgradeFailed if an attribute would be lost.
+    Raises UpgradeFailed if an attribute would be lost, or may have been renamed.
     """
     cls = loaded.cls
     if MIGRATE_HOOK in vars(cls):
@@ -65,6 +67,7 @@ def new_attributes(old: Any, loaded: LoadedClass, founding: bytes) -> NewAttribu
     with loaded.using_stored_modules():
         made, durable = _constructor_attributes(loaded, founding, old)
     before, same_format = attributes_of(old).keys(), _state_format(cls) == _state_format(type(old))
+    _check_renamed_defaults(old, cls, made)
     if same_format and made.keys() <= before:  # avoids copying a large state
         return NO_NEW_ATTRIBUTES
     try:
@@ -89,6 +92,9 @@ def new_attributes(old: Any, loaded: LoadedClass, founding: bytes) -> NewAttribu
     new = {name: value for name, value in made.items() if name in missing & durable}
     if not new:
         return NO_NEW_ATTRIBUTES
+    dropped = _dropped_attributes(cls, made, before & attributes_of(carried).keys())
+    if dropped and not cls.__module__.startswith("rayraft."):  # the built-in classes read all their earlier states
+        raise _renamed_error(cls, sorted(new), dropped)
     plain = {
         name: value
         for name, value in new.items()
@@ -98,6 +104,49 @@ def new_attributes(old: Any, loaded: LoadedClass, founding: bytes) -> NewAttribu
         shown = {name: repr(value)[:80] for name, value in plain.items()}
         values = pickle_with_visitor(plain, reduce_lock) if plain else b""
     return NewAttributes(shown, values, tuple(sorted(new.keys() - plain.keys())))
+
+
+def _dropped_attributes(cls: type, made: Collection[str], stored: Iterable[str]) -> list[str]:
+    """Return the ``stored`` attributes that neither the constructor has ``made`` nor the class provides."""
+    provided = {*made, *_class_defaults(cls)}
+    return sorted(
+        name
+        for name in stored
+        if name not in provided
+        and not name.endswith("__")  # a library's, such as pydantic's
+        and not isinstance(inspect.getattr_static(cls, name, None), cached_property)
+    )
+
+
+def _class_defaults(cls: type) -> set[str]:
+    """Return the attributes that have a value in the class body, such as ``total = 0``."""
+    members = {name: value for base in reversed(cls.__mro__) for name, value in vars(base).items()}
+    return {name for name, value in members.items() if not name.startswith("__") and not hasattr(value, "__get__")}
+
+
+def _check_renamed_defaults(old: Any, cls: type, made: Collection[str]) -> None:
+    """Raise UpgradeFailed if the class drops a default that the object has overwritten, and gains another."""
+    stored, old_defaults = attributes_of(old).keys(), _class_defaults(type(old))
+    added = _class_defaults(cls) - old_defaults - stored - {*made}
+    dropped = _dropped_attributes(cls, made, stored & old_defaults)
+    if added and dropped and not hasattr(cls, "__setstate__"):  # which may convert it
+        raise _renamed_error(cls, sorted(added), dropped)
+
+
+def _renamed_error(cls: type, added: Sequence[str], dropped: Sequence[str]) -> UpgradeFailed:
+    body = [*_attribute_copy_lines(cls, added)]
+    if len(added) == len(dropped) == 1:
+        body.append(_assignment_line(cls, added[0], f"old.{dropped[0]}"))
+        if cls.__dictoffset__:
+            body.append(f'new.__dict__.pop("{dropped[0]}", None)')
+        advice = "If it was renamed, add this to the class. Otherwise, replace the lines that name the old attribute"
+    else:
+        body.extend(_assignment_line(cls, name, None) for name in added)
+        advice = "Add this to the class, with the old attribute for each renamed one, and initial values for the rest"
+    return UpgradeFailed(
+        f"the new {cls.__name__} adds {', '.join(added)}, while the stored object has {', '.join(dropped)}, which the "
+        f"new __init__ does not set. That data would stay under its old name. {advice}:\n\n{_hook_source(body)}\n"
+    )
 
 
 def _constructor_attributes(loaded: LoadedClass, founding: bytes, old: Any) -> tuple[dict[str, Any], set[str]]:
@@ -198,12 +247,12 @@ def _check_picklable(value: Any, loaded: LoadedClass) -> None:
 def generate_migration_hook(cls: type, others: Collection[str]) -> str:
     """Return the source of a migration method that sets the new attributes ``others`` as ``__init__`` does."""
     written = _init_assignments(cls)
-    body = [
-        "new = cls.__new__(cls)",
-        *_attribute_copy_lines(cls, others),
-        *(_assignment_line(cls, name, written.get(name)) for name in others),
-        "return new",
-    ]
+    assignments = [_assignment_line(cls, name, written.get(name)) for name in others]
+    return _hook_source([*_attribute_copy_lines(cls, others), *assignments])
+
+
+def _hook_source(statements: Iterable[str]) -> str:
+    body = ["new = cls.__new__(cls)", *statements, "return new"]
     lines = ["@classmethod", f"def {MIGRATE_HOOK}(cls, old):", *(f"    {line}" for line in body)]
     return textwrap.indent("\n".join(lines), "    ")
 

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import cloudpickle
+from ray.exceptions import RayActorError
 
 from rayraft.errors import ClassNotLoadable, NoQuorum, RayraftError, UpgradeFailed
 from rayraft.machine.api.decorators import marked_methods
@@ -53,6 +54,8 @@ def code_differences(cluster: GroupActors, node: NodeId, cls: type, founding: by
     """
     sources = sources_of(founding)
     answer = fetch_code(cluster, node, list(sources), strict=strict)
+    if strict and isinstance(answer, RayActorError):
+        raise NoQuorum(f"node {node} of {cluster.name!r} failed before it had reported its code. Try again") from answer
     if isinstance(answer, Exception):
         log.debug("could not compare the code of %r with %s: %s", cluster.name, qualified_class_name(cls), answer)
         return []
@@ -73,26 +76,32 @@ def fetch_code(cluster: GroupActors, node: NodeId, modules: list[str], *, strict
     if type(answer) is TimeoutError:
         message = f"node {node} of {cluster.name!r} did not respond in time, so it is unknown whether it runs your code"
         if strict:
-            raise NoQuorum(f"{message}. Try again with cluster.upgrade(...) or start(..., upgrade=True)")
+            raise NoQuorum(f"{message}. Try again with a larger timeout")
         log.warning(message)
     return answer
 
 
-@independent_deadline(CODE_COMPARISON_TIMEOUT_SECONDS)
-def stored_class_differences(cluster: GroupActors, node: NodeId, cls: type) -> list[str]:
-    """Return the script classes on ``node`` that have moved or changed, although ``cls`` does not refer to them."""
-    stored = _stored_classes(cluster, node)
+def stored_class_differences(cluster: GroupActors, node: NodeId, cls: type, *, strict: bool) -> list[str]:
+    """Return the script classes on ``node`` that have moved or changed, although ``cls`` does not refer to them.
+
+    See `code_differences` for ``strict``.
+    """
+    with independent_deadline(max(CODE_COMPARISON_TIMEOUT_SECONDS, seconds_left() if strict else 0.0)):
+        stored = _stored_classes(cluster, node, strict=strict)
     return [] if stored is None else changed_classes(stored, find_successors(cls, stored))
 
 
-def _stored_classes(cluster: GroupActors, node: NodeId) -> StoredClasses | None:
+def _stored_classes(cluster: GroupActors, node: NodeId, *, strict: bool = False) -> StoredClasses | None:
     """Return the classes of the node's stored objects, or None if it cannot tell. The dry run checks them anyway."""
     fields = ask_node(cluster, node, "left_behind", b"")
     if type(fields) is TimeoutError:
-        log.warning(
+        message = (
             f"node {node} of {cluster.name!r} did not list the classes of its stored objects in time, so it is unknown "
-            "whether they were edited. If they were, call handle.cluster.upgrade(...)"
+            "whether they were edited"
         )
+        if strict:
+            raise NoQuorum(f"{message}. Try again with a larger timeout")
+        log.warning(message)
     return StoredClasses(*fields[: len(StoredClasses._fields)]) if type(fields) is tuple else None
 
 

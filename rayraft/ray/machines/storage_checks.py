@@ -1,6 +1,6 @@
-"""Storage checks for a data directory: whether it is durable, who else can write to it, and who is using it.
+"""Storage checks for a data directory: whether it is durable, and who is using it.
 
-These checks run on the nodes' machines. They are advisory, and report nothing if the system cannot tell.
+These checks run on the nodes' machines. They report nothing if the system cannot tell.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ import contextlib
 import itertools
 import os
 import re
-import stat
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
@@ -39,6 +38,7 @@ _LOCAL_FILE_SYSTEMS = {
     *_IN_MEMORY_FILE_SYSTEMS,
 }
 CONTAINER_LAYER_REASON = "it is in the container's own layer, which ends with the container: mount a volume"
+EMPTY_DIR_REASON = "is an emptyDir volume, which is deleted with its pod"
 # These match the command line of a raylet, the parent process of a Ray node's workers.
 _GCS_ADDRESS_PATTERN = re.compile(r"--gcs-address=(\S+)")
 _SESSION_ARGUMENT_PATTERN = re.compile(r"--session-name=(\S+)")
@@ -49,7 +49,7 @@ class Ground(msgspec.Struct, frozen=True):
     """The results of the storage checks for a data directory. A field is empty if its check found no problem."""
 
     volatile: str = ""  # why the storage is not durable
-    writable: str = ""  # a directory that other users can write to
+    writable: str = ""  # unused, but peers of 1.3 read it
     instance_disk: bool = False  # on a local disk rather than a Kubernetes or network volume
 
     @property
@@ -69,9 +69,8 @@ def check_storage(data_dir: str, nodes: Iterable[str]) -> Ground:
     """Check the existing directories in ``nodes``, and ``data_dir``, where new ones would be created."""
     there = list(nodes)
     volatile = (reason for path in there or [data_dir] if (reason := non_durable_storage_reason(path)))
-    writable = (path for path in [data_dir, *there] if is_writable_by_others(path))
     instance_disk = "KUBERNETES_SERVICE_HOST" not in os.environ and any(map(is_local_disk, there or [data_dir]))
-    return Ground(next(volatile, ""), next(writable, ""), instance_disk)
+    return Ground(next(volatile, ""), instance_disk=instance_disk)
 
 
 def is_in_working_dir(path: str | Path) -> bool:
@@ -91,7 +90,7 @@ def non_durable_storage_reason(path: str | Path) -> str:
     if kind == "overlay":
         return CONTAINER_LAYER_REASON
     if _is_emptydir_volume(mount):
-        return f"{mount} is an emptyDir volume, which is deleted with its pod. Mount a persistent volume"
+        return f"{mount} {EMPTY_DIR_REASON}"
     return f"{mount} is a {kind}, kept in memory until the machine restarts" if kind in _IN_MEMORY_FILE_SYSTEMS else ""
 
 
@@ -119,15 +118,6 @@ def file_system(path: Path) -> tuple[str, str]:
 def is_local_disk(path: str | Path) -> bool:
     """Return whether ``path`` is on a file system that no other host can have mounted."""
     return file_system(Path(path).resolve())[0] in _LOCAL_FILE_SYSTEMS
-
-
-def is_writable_by_others(path: str | Path) -> bool:
-    """Return whether other users can create files in ``path``. A group whose ID equals the owner's is private."""
-    with contextlib.suppress(OSError):
-        info = os.stat(path)
-        group = bool(info.st_mode & stat.S_IWGRP) and info.st_gid != info.st_uid
-        return (group or bool(info.st_mode & stat.S_IWOTH)) and not info.st_mode & stat.S_ISVTX
-    return False
 
 
 def ray_cluster_using_directory(directory: str | Path) -> DirectoryUser | None:

@@ -39,6 +39,7 @@ from rayraft.storage.guards.identity import (
     record_node_removed,
     seal,
 )
+from rayraft.storage.guards.permissions import check_private
 from rayraft.storage.snapshot.file_store import FileSnapshotStore
 from rayraft.storage.space import check_free_space
 
@@ -63,8 +64,9 @@ class NodeDisk:
             assert (self.identity.group, self.identity.node_id) == (self.spec.group, self.spec.node_id), "1"
 
     def load_identity(self) -> Identity | None:
-        """Return None if the disk is blank. Raises StorageError if it belongs to another node."""
+        """Return None if the disk is blank. Raises StorageError if it belongs to another node or user."""
         spec = self.spec
+        check_private(self.path)
         if (identity := read_identity(spec.directory)) is not None:
             check_identity(
                 identity,

@@ -18,16 +18,16 @@ from rayraft.errors import (
     StorageError,
     UpgradeFailed,
 )
-from rayraft.machine.code.classes import load_class, shipped_sources
-from rayraft.machine.code.fingerprint import Code, fingerprint_class
-from rayraft.machine.code.initial_arguments import changed_parameters, load_arguments
+from rayraft.machine.code.classes import load_class
+from rayraft.machine.code.fingerprint import Code
+from rayraft.machine.code.initial_arguments import plain_arguments
 from rayraft.machine.code.migration import NewAttributes, new_attributes
-from rayraft.machine.disk.rows import RowStore
+from rayraft.machine.disk.rows import RowStore, current_rows
+from rayraft.machine.pickling.unpickling import loads_call
 from rayraft.machine.user_code import UserCall
 from rayraft.machine.wire.requests import Status, reply
 from rayraft.machine.wire.spare_polls import without_spare_flag
 from rayraft.raft.types import NodeId
-from rayraft.ray.constructor_arguments import argument_content
 from rayraft.ray.discovery.link_offers import Offer
 from rayraft.ray.discovery.registry import with_group_record
 from rayraft.ray.machines.placement import Place
@@ -263,13 +263,18 @@ class NodeService:
 
         return self._run_when_state_is_idle(between_turns)
 
-    def changed_arguments(self, arguments: bytes) -> list[str]:
-        """Name the constructor's parameters for which a pickled (args, kwargs) differs from the stored one."""
-        instance, founding = self.lifecycle.state_machine().instance, self._disk.spec.machine
-        initial = instance.initial_class
-        stored, given = self._run_when_state_is_idle(lambda _: load_arguments(founding, arguments, initial.names))
-        with UserCall():
-            return changed_parameters(initial.cls, instance.cls, stored, given, argument_content)
+    def initial_arguments(self) -> tuple[Any, ...] | None:
+        """Return the fields of the `PlainArguments` that the object was created from, or None if they do not load."""
+        initial = self.lifecycle.state_machine().instance.initial_class
+
+        def between_turns(_: Replica) -> tuple[Any, ...] | None:
+            # The constructor's own copy is of no use, because the object may have kept and changed it.
+            with contextlib.suppress(Exception), current_rows(None), UserCall():
+                _cls, args, kwargs = loads_call(self._disk.spec.machine, initial.names)
+                return tuple(plain_arguments(initial.cls, args, kwargs))
+            return None
+
+        return self._run_when_state_is_idle(between_turns)
 
     def left_behind(self, packed: bytes) -> Sequence[Any]:
         """Return the classes of stored objects that the code in ``packed`` does not define.
@@ -286,8 +291,7 @@ class NodeService:
 
     def code(self, modules: Collection[str]) -> Code:
         """Return the code of this node's class. ``modules`` lists the modules that the caller's class uses."""
-        cls = self.lifecycle.state_machine().cls
-        return fingerprint_class(cls, modules, shipped_sources(cls))
+        return self.lifecycle.state_machine().code(modules)
 
     def digest(self) -> tuple[int, bytes]:
         """Return the applied index and the digest of the object's state at that index.
@@ -325,6 +329,11 @@ class NodeService:
     def timed_out_processes(self, processes: Collection[str]) -> tuple[list[str], int] | None:
         """Tell another shard which processes send no keepalives to this one (`rayraft.ray.process.shard_liveness`)."""
         return self.lifecycle.loop.report_timeouts(processes) if self.lifecycle.loop is not None else None
+
+    def note_rules(self, voters: tuple[NodeId, ...], rules: int) -> None:
+        """Learn that the initial ``voters`` support ``rules``, even if one fails before it has told the leader."""
+        known = dict.fromkeys(voters, rules)
+        self.lifecycle.running_loop().run(lambda replica: replica.log_time.initial_rules.update(known))
 
     def campaign(self) -> None:
         """Start an election without waiting for the timeout. Do nothing if there is a leader."""

@@ -206,6 +206,7 @@ def _start_shards_like_first_shard(
     cls, *_ = open_initial_class(spec.machine)
     size = GroupSize.of(status.configuration).for_bootstrap()
     whole = StartOptions(spec, cls, describe_class(cls), size.voters, size.witnesses, archive=archive, upgrade=True)
+    whole = replace(whole, allow_ephemeral=True)  # the object is stored there already
     whole = whole.with_template(group=layout.name, data_dir=layout.base(spec.data_dir))
 
     def start_anew(part: StartOptions) -> StartOptions:

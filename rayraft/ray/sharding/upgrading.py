@@ -45,7 +45,7 @@ def upgrade_shards(
     new = NewClass(
         upgrades.pack_with_successors(cls, nodes),
         ClassCode(cls.__name__, marked_methods(cls), fingerprint_class(cls, modules, sources).parts),
-        any(upgrades.stored_class_differences(group, node, cls) for group, node in newest),
+        any(upgrades.stored_class_differences(group, node, cls, strict=False) for group, node in newest),
     )
     executor = UpgradeExecutor(groups, cls, modules, ignore_unreachable=ignore_unreachable)
     return executor.run(upgrading.upgrade(new, addressed=addressed))

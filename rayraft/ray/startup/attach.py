@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
@@ -14,38 +14,28 @@ from rayraft.errors import (
     LostDisk,
     NoQuorum,
     NoSuchGroup,
-    RayraftError,
     ReplayRefused,
     StorageError,
-    UpgradeFailed,
     WrongGroup,
 )
 from rayraft.machine.api.decorators import command_flags, marked_methods
-from rayraft.machine.pickling.by_value import pickle_with_visitor
 from rayraft.raft.types import NodeId
-from rayraft.ray.admin.actors import map_concurrently, result_of
 from rayraft.ray.admin.cluster import Cluster, Found, Origin
-from rayraft.ray.admin.deadlines import deadline_expired, independent_deadline, seconds_left
+from rayraft.ray.admin.deadlines import deadline_expired, independent_deadline
 from rayraft.ray.admin.group import initial_voters, newest_class_report, serving_leader
 from rayraft.ray.admin.locations import current_group_record
 from rayraft.ray.admin.poison_commands import replay_refusal, wait_for_leader
 from rayraft.ray.admin.relocation import DiskFinder, expected_locations, relocate, stranded_nodes
-from rayraft.ray.admin.upgrades import code_differences, stored_class_differences, upgrade_built_in_class
-from rayraft.ray.constructor_arguments import ignored_arguments_warning
 from rayraft.ray.control.policy import Supervision
 from rayraft.ray.discovery.names import find_supervisor, is_shard, object_name_of, shard_number_of
-from rayraft.ray.dispatch import call_node
 from rayraft.ray.machines.autoscaler import MachineRequest
 from rayraft.ray.machines.disk_survey import alive_machines, machine_name_in
 from rayraft.ray.machines.provisioning import MachineShortfall
 from rayraft.ray.reports import Reports, node_locations, received_reports, running_replicas
-from rayraft.ray.sharding.upgrading import finish_upgrade, upgrade_shards
 from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.ray.startup.options import StartOptions
 
 log = logging.getLogger("rayraft")
-MAX_CHANGED_NAMES_SHOWN = 6  # maximum number of changed class members named in a message
-ARGUMENT_COMPARISON_SECONDS = 10.0
 GROUP_EXISTS_CHECK_SECONDS = 2.0  # interval between checks that an unavailable group still exists
 
 
@@ -184,130 +174,3 @@ def _check_same_group(cluster: Cluster, reports: Mapping[NodeId, NodeReport], op
             f"{', '.join(sorted(newest.methods))}), not {name}: choose another name and data_dir for a new group, "
             f"or upgrade it with rayraft.connect({whole!r}).cluster.upgrade({name})"
         )
-
-
-def reconcile_code(groups: Mapping[Cluster, Found], options: StartOptions) -> None:
-    """Upgrade an existing object to the code passed to `start`, or warn that it runs different code.
-
-    ``groups`` has all its shards, in order. If nothing is edited, an interrupted upgrade of the shards is finished.
-    Raises UpgradeFailed or NoQuorum. The caller then stops the shards that it has started, but not a single group.
-    """
-    first, found = next(iter(groups)), [*groups.values()]
-    name, is_sharded = object_name_of(first.name), len(groups) > 1 or is_shard(first.name)
-    is_resumed, is_stuck = all(each.origin is not Origin.RUNNING for each in found), any(each.stuck for each in found)
-    # By default, a running object keeps its code for its other clients, unless it is stuck and may await a fix.
-    may_upgrade = (is_resumed or is_stuck) if options.upgrade is None else options.upgrade
-    ignore_unreachable = is_resumed and not is_stuck
-
-    def compare(group: Cluster) -> tuple[NodeReport, list[str]]:
-        return _edits_to_apply(group, groups[group], options, may_upgrade)
-
-    compared = [group for group in groups if _should_compare(groups[group], options)]
-    results = map_concurrently(compare, compared) if is_sharded else [*map(compare, compared)]
-    edits = [*dict.fromkeys(part for _, parts in results for part in parts)]
-    try:
-        if not edits:
-            if is_sharded:
-                finish_upgrade([*groups])
-            return
-        if is_sharded:
-            version = upgrade_shards([*groups], options.cls, ignore_unreachable=ignore_unreachable)
-        else:
-            version = first.upgrade(options.cls, ignore_unreachable=ignore_unreachable, timeout=seconds_left())
-    except UpgradeFailed as error:
-        if not may_upgrade:
-            log.error(f"{name!r}: {error}")  # not raised, because correcting the data takes a handle
-            return
-        if not is_resumed:
-            raise
-        if not is_sharded:
-            [(before, _)] = results
-            if newest_class_report(first.status()).version != before.version:
-                raise  # another client has upgraded it, and is using it
-            first.shutdown()
-        raise _shut_down_again_error(error) from None
-    _log_upgrade(name, options.cls, version, edits)
-
-
-def upgrade_restored_class(groups: Sequence[Cluster]) -> None:
-    """Bring a restored object of a built-in class up to date, now that its stored code has replayed its log."""
-    first = groups[0]
-
-    def upgrade_to(cls: type) -> None:
-        if len(groups) > 1 or is_shard(first.name):
-            upgrade_shards(groups, cls, ignore_unreachable=True)
-        else:
-            first.upgrade(cls, ignore_unreachable=True, timeout=seconds_left())
-
-    try:
-        upgrade_built_in_class(groups, upgrade_to)
-    except UpgradeFailed as error:  # not raised, because the data is restored and can be read
-        log.error(f"{object_name_of(first.name)!r} was restored, but keeps its stored code: {error}")
-
-
-def warn_about_changed_arguments(cluster: Cluster, found: Found, options: StartOptions) -> None:
-    """Ask a node of the first shard whether the object was created from other arguments. This never fails a start."""
-    if options.arguments is None or found.origin is Origin.NEW or found.stuck:
-        return
-    with contextlib.suppress(RayraftError), independent_deadline(ARGUMENT_COMPARISON_SECONDS):
-        report = cluster.leader_report(seconds_left())[0]
-        given = pickle_with_visitor(options.arguments)
-        changed = result_of(call_node(cluster.actor(report.node_id), "changed_arguments", given))
-        if isinstance(changed, Exception):
-            log.debug("could not compare the arguments of %r: %s", cluster.name, changed)
-        elif changed:
-            log.warning("%s", ignored_arguments_warning(object_name_of(cluster.name), changed))
-
-
-def _should_compare(found: Found, options: StartOptions) -> bool:
-    """Return False for a group that has just got the caller's class, or that is to keep the class of its backup."""
-    if options.restore_from or options.backup_class:
-        return options.upgrade is not False
-    return found.origin is not Origin.NEW
-
-
-def _edits_to_apply(
-    cluster: Cluster, before: Found, options: StartOptions, may_upgrade: bool
-) -> tuple[NodeReport, list[str]]:
-    """Return a report of the group's class, and the edits that call for an upgrade. Warn about any other edits."""
-    name, stuck = options.cls.__name__, before.stuck
-    report = newest_class_report(cluster.quick_reports()) if stuck else cluster.leader_report(seconds_left())[0]
-    is_other = report.machine != name and not options.upgrade
-    founding = options.spec_template.machine
-    strict = may_upgrade and not stuck  # the repair of a stuck group needs a handle, even if its nodes hang
-    changed = [] if is_other else code_differences(cluster, report.node_id, options.cls, founding, strict=strict)
-    if may_upgrade and not (changed or is_other):
-        changed = stored_class_differences(cluster, report.node_id, options.cls)
-    if stuck and not (may_upgrade and changed):
-        log.error(f"{cluster.name!r} is running but unavailable: {stuck}")
-    if is_other:
-        log.warning(
-            f"{cluster.name!r} keeps running its class {report.machine} (version {report.version}), not {name}: to "
-            f"switch, call handle.cluster.upgrade({name})"
-        )
-    elif changed and not may_upgrade:
-        log.warning(
-            f"{cluster.name!r} keeps running its stored code for {name} (version {report.version}), which differs "
-            f"from yours (edited: {_format_edits(changed)}): to use yours, call handle.cluster.upgrade({name}) or "
-            "start(..., upgrade=True)"
-        )
-    return report, changed if may_upgrade else []
-
-
-def _format_edits(changed: Sequence[str]) -> str:
-    hidden = len(changed) - MAX_CHANGED_NAMES_SHOWN
-    return ", ".join(changed[:MAX_CHANGED_NAMES_SHOWN]) + (f" and {hidden} more" if hidden > 0 else "")
-
-
-def _log_upgrade(name: str, cls: type, version: int, changed: Sequence[str]) -> None:
-    log.warning(
-        f"{name!r} now runs the edited code of {cls.__name__} (version {version}; edited: {_format_edits(changed)}). "
-        "Commands that were already applied are not affected"
-    )
-
-
-def _shut_down_again_error(error: UpgradeFailed) -> UpgradeFailed:
-    end = "\n" if "\n" in str(error) else ". "  # the message may end with code to paste
-    return UpgradeFailed(
-        f"{error}{end}The group was shut down again: start(..., upgrade=False) resumes it with the old code"
-    )

@@ -23,6 +23,7 @@ class StartAttempt:
 
     superseded: set[str] = field(default_factory=set)  # the cluster IDs of disks that do not continue the archive
     damage: dict[str, StorageError] = field(default_factory=dict)  # by disk ID
+    is_resuming: bool = field(default=False, compare=False)  # it has set the `rayraft.ray.startup.resume_marker`
 
     def record_damage(self, reports: Iterable[NodeReport]) -> None:
         for report in reports:

@@ -10,8 +10,9 @@ from functools import partial
 from typing import Any
 
 from rayraft.client.handle import Handle
-from rayraft.errors import ArchiveFenced, NoQuorum, NoSuchGroup
+from rayraft.errors import ArchiveFenced, NoQuorum, NoSuchGroup, RayraftError
 from rayraft.ray import private
+from rayraft.ray.admin.archive import archive_status
 from rayraft.ray.admin.cluster import Cluster, Found, Origin
 from rayraft.ray.admin.deadlines import deadline, deadline_expired, independent_deadline, seconds_left
 from rayraft.ray.admin.group import GroupActors
@@ -22,10 +23,12 @@ from rayraft.ray.discovery.binding import Binding
 from rayraft.ray.discovery.names import find_nodes, list_groups
 from rayraft.ray.session import is_connected, owns_ray_cluster
 from rayraft.ray.startup.archive_hooks import start_archiving
-from rayraft.ray.startup.attach import attach, reconcile_code, upgrade_restored_class, warn_about_changed_arguments
+from rayraft.ray.startup.attach import attach
 from rayraft.ray.startup.attempt import ArchiveClaimLost, StartAttempt
 from rayraft.ray.startup.launch import Launch, finish_launch, launch
 from rayraft.ray.startup.options import StartOptions
+from rayraft.ray.startup.stored_arguments import check_stored_arguments
+from rayraft.ray.startup.stored_code import check_running_code, reconcile_code, upgrade_restored_class
 from rayraft.ray.workflows.workers import resume_workers
 
 log = logging.getLogger("rayraft")
@@ -71,6 +74,8 @@ def start_group(
             binding.accept(map(cluster.actor, cluster.nodes))
         remaining = max(seconds_left(), MIN_POST_START_SECONDS)
     with independent_deadline(remaining):
+        if binding is None:  # the first shard answers for the whole object
+            _check_before_changes(cluster, options)
         _start_archiving_or_stop(cluster, launched.plan.options if launched else options, attempt)
         if options.supervise:
             ensure_supervisor(cluster, options.settings.rules, is_creator=launched is not None)
@@ -81,12 +86,36 @@ def start_group(
     return StartedGroup(cluster, result, options, launched)
 
 
+def _check_before_changes(cluster: Cluster, options: StartOptions) -> None:
+    """Refuse a `start` that the group does not match, before its archive, supervisor or class is changed."""
+    found = cluster.found
+    assert found is not None
+    if found.origin is Origin.NEW or found.stuck:  # the repair of a stuck group needs a handle
+        return
+    try:
+        if options.arguments is not None:
+            check_stored_arguments(cluster, options.cls, *options.arguments)
+    except RayraftError:
+        if found.origin is not Origin.RUNNING:
+            cluster._terminate()
+        raise
+    # Otherwise `reconcile_code` checks this, once it knows whether another shard is stuck and awaits an upgrade.
+    if found.origin is Origin.RUNNING and _switches_archive(cluster, options):
+        check_running_code(cluster, found, options)
+
+
+def _switches_archive(cluster: Cluster, options: StartOptions) -> bool:
+    if options.archive is None and not options.stop_archiving:
+        return False
+    status = archive_status(cluster)
+    return (status and status.url) != (options.archive and options.archive.url)
+
+
 def reconcile_groups(groups: Sequence[StartedGroup], options: StartOptions, attempt: StartAttempt) -> None:
     """Bring the class of all of an object's shards in line with ``options``, and let repaired shards archive."""
     reconcile_code({group.cluster: group.found for group in groups}, options)
     if options.is_restore:
         upgrade_restored_class([group.cluster for group in groups])
-    warn_about_changed_arguments(groups[0].cluster, groups[0].found, options)
     for group in groups:
         if group.found.stuck:  # an upgrade may have repaired it
             planned = group.launched.plan.options if group.launched else group.options

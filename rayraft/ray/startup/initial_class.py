@@ -8,7 +8,8 @@ edits to the files or the class passed to `start`. The identity describes the cl
 from __future__ import annotations
 
 import os
-from contextlib import nullcontext
+from collections.abc import Collection
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
@@ -25,10 +26,11 @@ from rayraft.machine.code.classes import (
     pack_initial_class,
     python_mismatch_message,
     read_attached_sources,
+    shipped_sources,
     unpack_class,
     with_attached_sources,
 )
-from rayraft.machine.code.fingerprint import code_digest, is_same_definition
+from rayraft.machine.code.fingerprint import Code, PartHashes, code_digest, fingerprint_class, is_same_definition
 from rayraft.machine.code.modules import MAIN_MODULE, legacy_keyvalue_sources, unpack_sources
 from rayraft.machine.disk.rows import CURRENT
 from rayraft.machine.objects import ObjectMachine
@@ -42,6 +44,9 @@ INITIAL_CLASS_FILE = "founding-class"  # renamed to this at the first upgrade, a
 
 class NodeMachine(ObjectMachine):
     """The state machine in a node process, which makes the modules of its class importable."""
+
+    # A script's class, with the fingerprint that it had before any of its methods ran.
+    _script_code: tuple[type, dict[str, PartHashes]] | None = None
 
     def construct(self) -> None:
         if not self.instance.is_blank:
@@ -73,8 +78,30 @@ class NodeMachine(ObjectMachine):
 
         vars(self).update(apply=refuse, query=refuse)
 
+    def code(self, modules: Collection[str]) -> Code:
+        """Return the fingerprint of the class as it was written. ``modules`` lists the caller's own modules.
+
+        A notebook has no source to compare, so a class attribute or a cache that calls have filled would look edited.
+        """
+        cls, script_code = self.cls, self._script_code
+        code = fingerprint_class(cls, modules, shipped_sources(cls))
+        if script_code is None or script_code[0] is not cls:
+            return code
+        original = script_code[1]
+        current = fingerprint_class(cls, (), shipped_sources(cls)).parts
+        kept = {name: hashes for name, hashes in code.parts.items() if name in original or name not in current}
+        changed = {name: hashes for name, hashes in original.items() if current.get(name) != hashes}
+        return code._replace(parts=kept | changed)
+
+    def _remember_script_code(self) -> None:
+        cls = self.cls
+        if cls.__module__ == MAIN_MODULE and (self._script_code is None or self._script_code[0] is not cls):
+            with suppress(Exception):  # a comparison must never stop a node
+                self._script_code = cls, fingerprint_class(cls, (), shipped_sources(cls)).parts
+
     def _bind_class(self) -> None:
         super()._bind_class()
+        self._remember_script_code()
         if self.version:
             vars(self).pop("apply", None)
             vars(self).pop("query", None)

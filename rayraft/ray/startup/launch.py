@@ -16,6 +16,7 @@ import ray
 from ray.exceptions import ActorDiedError, ActorUnavailableError
 
 from rayraft.archive.restoring import RestorePoint
+from rayraft.archive.start_decision import StartAction
 from rayraft.errors import (
     BadConfiguration,
     DamagedLog,
@@ -25,7 +26,7 @@ from rayraft.errors import (
     StorageError,
     WrongDirectory,
 )
-from rayraft.machine.wire.requests import ACTOR_RULES
+from rayraft.machine.wire.requests import KEY_RULES, LATEST_RULES
 from rayraft.raft.quorum import VoteResult, majority, vote_result
 from rayraft.raft.types import INITIAL_SNAPSHOT, Configuration, NodeId
 from rayraft.ray.admin import membership
@@ -82,12 +83,15 @@ from rayraft.ray.startup.facts import RESTORE_HINT, gather_facts
 from rayraft.ray.startup.initial_class import is_built_in
 from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.startup.plan import StartPlan, directory_in_use_error, plan_start, survey_when_ready
+from rayraft.ray.startup.resume_marker import mark_resuming
+from rayraft.ray.wire import PROTOCOL_VERSION
 
 MAX_NODES_PER_HOST = 64  # per host, because the host's actor name lists all its nodes
 RESTART_POLL_SECONDS = 0.2
 DAMAGE_REPORT_SECONDS = 10.0
 BLANK_STATES = (NodeState.BLANK, NodeState.FORMATTED)
 AWAITED_PEERS_TIMEOUT_SECONDS = 5.0
+ANNOUNCE_RULES_SECONDS = 5.0
 CallNodes = Callable[..., dict[NodeId, Any]]  # `call_nodes`, bound to a cluster
 
 
@@ -150,6 +154,9 @@ def launch(
             ray.kill(actor, no_restart=True)
     if not is_first:
         return {}
+    if groups[0].name == anchor_of(groups[0].name) and (actions[0] is StartAction.RESUME or is_from_archive):
+        attempt.is_resuming = True
+        mark_resuming(object_name_of(groups[0].name), 2 * groups[0].start_timeout_s)  # to resume, and to upgrade
     launches = {}
     for (name, plan), disk_survey in zip(plans.items(), disks, strict=True):
         # With an older record, another driver would consider these actors stranded, or those of an earlier group.
@@ -228,6 +235,7 @@ def finish_launch(launched: Launch) -> Cluster:
         restored = None
         if is_new:
             restored = _bootstrap(cluster, options, plan.cluster_id, reports)
+            _announce_rules(cluster, reports)
         else:
             lost = _resume(cluster, plan, reports)
             wait_until_disks_compared(cluster, reports)
@@ -289,8 +297,9 @@ def _bootstrap(
     """
     voters, witnesses = options.initial_configuration.voters, options.initial_configuration.witnesses
     call = partial(call_nodes, cluster)
+    rules = supported_rules(reports.values())
     if options.seed_disks is None and should_construct_once(call, options.cls, reports):
-        construct_once(call, cluster_id, options.initial_configuration, options.spec_template.object_id)
+        construct_once(call, cluster_id, options.initial_configuration, rules, options.spec_template.object_id)
         _run_bootstrap_phase(cluster, voters, "seal")
         return None
     formatted = _run_bootstrap_phase(
@@ -310,6 +319,18 @@ def _bootstrap(
         )
     _run_bootstrap_phase(cluster, voters, "seal")
     return restored
+
+
+def supported_rules(reports: Iterable[NodeReport]) -> int:
+    """Return the newest rules that all these nodes support. Those of the previous release support `KEY_RULES`."""
+    return LATEST_RULES if all(report.protocol >= PROTOCOL_VERSION for report in reports) else KEY_RULES
+
+
+def _announce_rules(cluster: Cluster, reports: Mapping[NodeId, NodeReport]) -> None:
+    """A built-in class and a restored object have no initial state that records the rules."""
+    if supported_rules(reports.values()) == LATEST_RULES:
+        calls = {node: call_node(cluster.actor(node), "note_rules", tuple(reports), LATEST_RULES) for node in reports}
+        gather(calls, ANNOUNCE_RULES_SECONDS)  # the others go on without a node that has failed
 
 
 def _resume(cluster: Cluster, plan: StartPlan, reports: Mapping[NodeId, NodeReport]) -> dict[NodeId, str]:
@@ -555,17 +576,19 @@ def should_construct_once(call: CallNodes, cls: type, reports: Mapping[NodeId, N
     return not is_built_in(cls.__module__)
 
 
-def construct_once(call: CallNodes, cluster_id: str, configuration: Configuration, object_id: str = "") -> None:
+def construct_once(
+    call: CallNodes, cluster_id: str, configuration: Configuration, rules: int, object_id: str = ""
+) -> None:
     """Give every node an identity and the initial state, which one node constructs and the others copy.
 
     1. No node is sealed until every node has durably stored the state from the same attempt.
     2. The log starts after that state, so a node that restarts or joins always loads a snapshot.
-    3. The state records rules that every node supports, so they apply even if a node fails at once.
+    3. The state records ``rules``, which every node supports, so they apply even if a node fails at once.
     """
     voters, witnesses = configuration.voters, configuration.witnesses
     first, *others = voters
     for nodes in [first], others:  # in this order, so that nothing is written if the constructor fails
-        call(nodes, "prepare_initial_state", cluster_id, voters, witnesses, ACTOR_RULES)
+        call(nodes, "prepare_initial_state", cluster_id, voters, witnesses, rules)
     for warning in call([first], "initial_state_warnings")[first]:
         warn_once(f"{object_id or cluster_id}: {warning}", warning)  # once for all shards
     receivers, offset = [node for node in others if node not in witnesses], 0

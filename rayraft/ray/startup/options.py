@@ -61,7 +61,8 @@ class StartOptions:
     restore_at: float | None = None
     cluster_id: str = ""  # the ID for a restored group
     ancestors: tuple[str, ...] = ()  # the cluster IDs of the groups that the backup or the archive descends from
-    arguments: tuple[Sequence[Any], Mapping[str, Any]] | None = None  # for ``__init__``, if the caller has passed any
+    arguments: tuple[Sequence[Any], Mapping[str, Any]] | None = None  # to compare with the stored ones, if any
+    allow_ephemeral: bool = False
 
     @property
     def name(self) -> str:

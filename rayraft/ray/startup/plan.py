@@ -27,17 +27,17 @@ from rayraft.ray.admin.deadlines import poll, seconds_left
 from rayraft.ray.admin.notices import warn_once
 from rayraft.ray.discovery.names import is_shard, object_name_of, shard_number_of
 from rayraft.ray.discovery.registry import find_record
-from rayraft.ray.machines.autoscaler import autoscaler_status
 from rayraft.ray.machines.disk_survey import Disk, DiskKind, DiskSurvey, NodeDirectory, alive_machines
 from rayraft.ray.machines.machine_tasks import submit_on_machine
 from rayraft.ray.machines.placement import Machine, Place, eligible_machines, plan
 from rayraft.ray.machines.provisioning import MachineShortfall, explain_unusable_machines, wait_for_machines
-from rayraft.ray.machines.storage_checks import CONTAINER_LAYER_REASON, Ground, is_in_working_dir
+from rayraft.ray.machines.storage_checks import is_in_working_dir
 from rayraft.ray.machines.survey_tasks import survey
-from rayraft.ray.session import owns_ray_cluster, session_name
+from rayraft.ray.session import session_name
 from rayraft.ray.settings import invalid_group_size_error
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.startup.earlier_data import describe_earlier_data
+from rayraft.ray.startup.ephemeral_storage import check_storage_lasts
 from rayraft.ray.startup.initial_class import founding_machine, wrong_class_error
 from rayraft.ray.startup.options import StartOptions
 from rayraft.sharding.startup import not_sharded_error
@@ -45,9 +45,6 @@ from rayraft.storage.guards.identity import FoundingClass, Identity, cluster_cre
 
 DISK_RELEASE_TIMEOUT_SECONDS = 5.0  # timeout for the processes of a just-stopped Ray cluster to release their disks
 OUTSIDE_PLACEMENT_SURVEY_SECONDS = 30.0  # timeout for machines outside the placement to report their disks
-SCALE_DOWN_REASON = (
-    "the autoscaler removes an idle worker once the group is shut down, and deletes the worker's disk with it"
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -220,7 +217,7 @@ def plan_start(options: StartOptions, disk_survey: DiskSurvey, action: StartActi
     """Place the group's nodes. Raises WrongDirectory, BadConfiguration, NotEnoughMachines or NoQuorum."""
     with explain_unusable_machines(disk_survey.machines_without_rayraft):
         planned = (_plan_resume if action is StartAction.RESUME else _plan_bootstrap)(options, disk_survey)
-    warn_about_machines(options, disk_survey, planned.node_locations.values())
+    check_storage_lasts(options, disk_survey, planned.node_locations.values(), is_new=planned.needs_bootstrap)
     return planned
 
 
@@ -265,7 +262,9 @@ def _initial_class(options: StartOptions, disk_survey: DiskSurvey) -> bytes:
     # A shard that was seeded with an upgraded class has no such mark. The first shard has checked the given class.
     is_later_shard = options.name.partition("#")[2] not in ("", "0")
     is_upgraded |= is_later_shard and options.is_listed and all(each.kept for each in founded)
-    if is_upgraded or check_initial_class(options.name, options.class_description, founded):
+    if is_upgraded or check_initial_class(
+        options.name, options.class_description, founded, accepts_edits=bool(options.upgrade)
+    ):
         return options.spec_template.machine
     for disk in disks:
         if disk.identity and disk.identity.founding and disk.identity.founding.kept:
@@ -519,7 +518,9 @@ def _conflicting_disks_error(group: str, node: NodeId, disks: Iterable[Disk], ho
     )
 
 
-def check_initial_class(group: str, given: FoundingClass, recorded: Iterable[FoundingClass]) -> bool:
+def check_initial_class(
+    group: str, given: FoundingClass, recorded: Iterable[FoundingClass], *, accepts_edits: bool = False
+) -> bool:
     """Return whether a group that was never upgraded may be started with the class ``given``.
 
     ``recorded`` lists the initial classes described on the group's disks. Raises BadConfiguration if ``given`` has a
@@ -529,40 +530,4 @@ def check_initial_class(group: str, given: FoundingClass, recorded: Iterable[Fou
     for known in recorded:
         if known.name != given.name:
             raise wrong_class_error(group, known, given)
-    return may_replay_with(group, given, recorded)
-
-
-def warn_about_machines(options: StartOptions, disk_survey: DiskSurvey, used: Iterable[Place]) -> None:
-    """Warn about ephemeral disks, and about directories that other users can write."""
-    storage = {
-        place: disk_survey.results_by_machine[place].ground for place in used if place in disk_survey.results_by_machine
-    }
-    reasons = {place: ground.volatile for place, ground in storage.items() if ground.volatile}
-    workers = {
-        machine.place for machine in disk_survey.machines if not machine.is_head
-    } & storage.keys() - reasons.keys()
-    if (local := [place for place in workers if storage[place].instance_disk]) and autoscaler_status().version:
-        reasons |= dict.fromkeys(local, SCALE_DOWN_REASON)
-    # A Ray instance started just for this script implies an experiment.
-    known = {CONTAINER_LAYER_REASON} if owns_ray_cluster() else set()
-    for reason in sorted({*reasons.values()} - known):
-        warn_once(
-            reason,
-            f"{options.name!r} stores its data in {options.data_dir}, which is not permanent "
-            f"({_format_machines(reason, reasons)}): {reason}. Choose another data_dir for data that you want to keep",
-        )
-    _warn_about_writers(options, storage)
-
-
-def _warn_about_writers(options: StartOptions, grounds: Mapping[Place, Ground]) -> None:
-    writable = {place: ground.writable for place, ground in grounds.items() if ground.writable}
-    for directory in sorted({*writable.values()}):
-        warn_once(
-            directory,
-            f"other users can write to {directory} ({_format_machines(directory, writable)}), and the nodes of "
-            f"{options.name!r} run code from there: protect it with `chmod -R go-w {directory}`",
-        )
-
-
-def _format_machines(finding: str, findings: Mapping[Place, str]) -> str:
-    return f"on {', '.join(sorted(str(place) for place, value in findings.items() if value == finding))}"
+    return may_replay_with(group, given, recorded, accepts_edits=accepts_edits)

@@ -6,19 +6,17 @@ They include the groups that were restored from the same backup, and those that 
 from __future__ import annotations
 
 import contextlib
-import logging
 from collections.abc import Iterable, Iterator
 from itertools import count
 from pathlib import Path
 from typing import Any
 
-from rayraft.errors import StorageError
+from rayraft.errors import NoQuorum, StorageError
 from rayraft.ray.discovery.names import SHARD_DIRECTORY_PREFIX, object_name_of, shard_name
 from rayraft.ray.discovery.registry import find_record
 from rayraft.ray.private import try_kv_store
 from rayraft.storage.guards.identity import IDENTITY_FILE, cluster_creation_time, read_identity
 
-log = logging.getLogger("rayraft")
 KV_NAMESPACE = "rayraft-restores"  # one key per restore, so that concurrent restores overwrite nothing
 
 
@@ -44,7 +42,10 @@ def _restored_ids() -> list[str]:
 
 def _call_kv_store(operation: str, *arguments: bytes) -> Any:
     if (result := try_kv_store(operation, *arguments, namespace=KV_NAMESPACE)) is None:
-        log.warning("Ray's key-value store is not available, so fencing tokens ignore other restores")
+        raise NoQuorum(
+            "Ray's key-value store is not available, so the restored group could repeat the fencing tokens of an "
+            "earlier restore. Try again once the Ray head responds"
+        )
     return result
 
 

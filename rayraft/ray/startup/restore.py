@@ -47,6 +47,7 @@ from rayraft.ray.startup.initial_class import class_to_restore, is_built_in, ope
 from rayraft.ray.startup.options import StartOptions, check_arguments
 from rayraft.ray.startup.predecessors import newest_predecessor_time, record_restore
 from rayraft.ray.startup.start import BackupToRestore, start_object
+from rayraft.ray.startup.stored_arguments import check_restored_arguments
 from rayraft.storage.backup import BackupHeader, open_backup
 from rayraft.storage.guards.identity import cluster_creation_time, new_cluster_id, successor_time
 from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
@@ -74,6 +75,7 @@ def restore(
     kwargs: Mapping[str, Any] | None = None,
     placement: PlacementLike = None,
     allow_colocated: bool = False,
+    allow_ephemeral: bool = False,
     supervise: bool = True,
     settings: Settings | None = None,
     timeout: Duration = DEFAULT_TIMEOUT_S,
@@ -106,17 +108,20 @@ def restore(
     def options_for(cls: Any, args: Sequence[Any], kwargs: Mapping[str, Any] | None) -> StartOptions:
         rules = placement_of(placement, allow_colocated=allow_colocated)
         options = check_arguments(cls, name, nodes, witnesses, data_dir, args, kwargs, rules, settings, timeout)
+        options = replace(options, allow_ephemeral=allow_ephemeral)
         return replace(options.with_archive(archive), supervise=supervise, start_timeout_s=start_timeout)
 
     url, restore_at = normalize_url(path), None if at is None else parse_restore_time(at)
     if (is_sharded := is_sharded_archive(url) if is_url(url) or os.path.isdir(url) else None) is not None:
         if shards is not None:
             check_shard_count(shards)
+        first_url = f"{url}/{SHARD_DIRECTORY_PREFIX}0" if is_sharded else url
         if machine is None:
-            stored = _archived_class(f"{url}/{SHARD_DIRECTORY_PREFIX}0" if is_sharded else url, restore_at)
-            options = _options_for_stored_class(stored, options_for)
+            options = _options_for_stored_class(_archived_class(first_url, restore_at), options_for)
         else:
             options = options_for(machine, (), None)
+        if args or kwargs:
+            check_restored_arguments(_archived_class(first_url, restore_at), options.cls, args, kwargs or {})
         upgrade = machine is not None
         handle = _restore_archive(replace(options, restore_from=url, restore_at=restore_at, upgrade=upgrade), shards)
         return cast("typed_handles.Handle", handle)
@@ -185,6 +190,7 @@ def _restore_backup(
     given = None if machine is None else options_for(machine, args, kwargs)
     options = _options_for_backup(header, path, given, options_for)
     machine = options.cls
+    check_restored_arguments(header.machine, machine, args, kwargs or {})
 
     def plant(cluster: Cluster) -> None:
         _seed_nodes(cluster, files[shard_number_of(cluster.name)], options.initial_configuration)

@@ -30,6 +30,7 @@ from rayraft.ray.startup.archived import is_sharded_archive
 from rayraft.ray.startup.attempt import StartAttempt, retry_start
 from rayraft.ray.startup.options import StartOptions, check_arguments
 from rayraft.ray.startup.plan import directory_in_use_error, survey_when_ready
+from rayraft.ray.startup.resume_marker import clear_resuming
 from rayraft.sharding.layout import ShardLayout
 from rayraft.sharding.startup import StartRequest, not_sharded_error
 from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
@@ -52,6 +53,8 @@ def start(
     kwargs: Mapping[str, Any] | None = None,
     placement: PlacementLike = None,
     allow_colocated: bool = False,
+    allow_ephemeral: bool = False,
+    allow_changed_args: bool = False,
     supervise: bool = True,
     settings: Settings | None = None,
     timeout: Duration = DEFAULT_TIMEOUT_S,
@@ -79,17 +82,21 @@ def start(
         data_dir: Where the nodes store their data, each in a directory ``node-i`` on its own machine. The path is the
             same on every machine, except that ``{machine}`` is replaced by the machine's name.
         args: Positional arguments for ``__init__``, which runs when the group is bootstrapped. An `ObjectRef` is
-            replaced by its value. An existing group ignores them, with a warning if they have changed.
+            replaced by its value. An existing group refuses other numbers, strings and containers of them than it
+            was created with. It ignores all other values, such as arrays and handles.
         kwargs: Keyword arguments for ``__init__``.
         placement: The machines to use, as a list, ``["m1", "m2"]``, or as required labels, ``{"disk": "ssd"}``.
         allow_colocated: Whether nodes may share a machine if there are too few. This is always allowed in a local Ray
             cluster that this program started, also in its tasks and actors.
+        allow_ephemeral: Whether a new group without an archive may use storage that will be deleted, such as an
+            ``emptyDir`` volume or the disk of an autoscaled worker.
+        allow_changed_args: Whether an existing group may ignore ``args`` and ``kwargs`` that have changed.
         supervise: Whether to run a supervisor actor that replaces lost nodes.
         settings: See `Settings`.
         timeout: The timeout for calls on the handle, in seconds.
         start_timeout: How long to wait until the group is serving, including the wait for machines.
         upgrade: What to do if the class was edited since bootstrap. True always upgrades to the new code, and False
-            never does. None upgrades if the group was not running, and otherwise keeps the old code and logs a warning.
+            never does. None upgrades if the group was not running, and otherwise raises `GroupExists`.
         create: Whether to bootstrap the group if it has never existed. Pass False in production, so that an unmounted
             volume causes an error instead of an empty object.
         archive: Where to archive the log continuously, so that the object outlives its cluster: an ``s3://``, ``gs://``
@@ -100,14 +107,14 @@ def start(
             It also lets a copy of the group's disks continue the original's archive.
 
     Raises:
-        BadConfiguration: An argument is invalid.
+        BadConfiguration: An argument is invalid, ``args`` have changed, or a new group's storage is not permanent.
         ClassNotLoadable: A machine lacks a module that the class needs.
         NotEnoughMachines: There are fewer machines than nodes, and the autoscaler did not add enough in time.
         NoSuchGroup: The group has no data, and ``create`` is False.
-        WrongDirectory: ``data_dir`` belongs to another group.
+        WrongDirectory: ``data_dir`` belongs to another group, or other users can write to a node's directory.
         LostDisk: A majority of the disks are missing, or the group existed before and no disk was found.
         DamagedLog: A majority of the disks are missing or damaged.
-        GroupExists: Another group has this name.
+        GroupExists: Another group has this name, or the group runs other code.
         NoQuorum: A majority of the nodes did not start in time.
         UpgradeFailed: The object cannot be migrated to the edited class.
         ArchiveUnavailable: The archive is unreachable, so the newest state cannot be determined.
@@ -121,7 +128,9 @@ def start(
     args, kwargs = resolve_references(args, kwargs, start_timeout)
     options = check_arguments(machine, name, nodes, witnesses, data_dir, args, kwargs, rules, settings, timeout)
     options = replace(options, supervise=supervise, start_timeout_s=start_timeout, upgrade=upgrade, create=create)
-    options = replace(options, arguments=(args, kwargs) if args or kwargs else None)
+    options = replace(options, allow_ephemeral=allow_ephemeral)
+    if (args or kwargs) and not allow_changed_args:
+        options = replace(options, arguments=(args, kwargs))
     return cast("Instance", start_object(replace(options.with_archive(archive), takeover=takeover), shards))
 
 
@@ -147,7 +156,15 @@ def start_object(options: StartOptions, shards: int | None, backup: BackupToRest
         options = options.with_template(placement=msgspec.structs.replace(rules, allow_colocated=True))
     if shards is not None and not options.restore_from:  # an archive names its initial class, not its current one
         check_routes(options.cls, shards)
-    return retry_start(lambda attempt: _start_object(options, shards, backup, attempt))
+
+    def start_once(attempt: StartAttempt) -> Handle:
+        try:
+            return _start_object(options, shards, backup, attempt)
+        finally:
+            if attempt.is_resuming:
+                clear_resuming(options.name)
+
+    return retry_start(start_once)
 
 
 def _start_object(

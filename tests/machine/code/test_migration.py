@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import io
 from collections import deque
+from functools import cached_property
 from typing import Any
 
 import cloudpickle
@@ -147,3 +148,62 @@ def test_upgrade_adds_no_attributes_if_the_class_is_unchanged_or_has_a_migration
 def test_upgrade_is_rejected_if_a_custom_setstate_would_leave_new_attributes_unset() -> None:
     with pytest.raises(UpgradeFailed, match=r"would lack index, steps, total, .* __setstate__"):
         found(Itself)
+
+
+class Renamed:
+    def __init__(self, limit: int = 5) -> None:
+        self.money: list[int] = []
+
+    @command
+    def look(self) -> dict[str, Any]:
+        return dict(vars(self))
+
+
+class BehindProperty(Renamed):
+    @property
+    def coins(self) -> list[int]:
+        return self.money
+
+
+@pytest.mark.parametrize("cls", [Renamed, BehindProperty])
+def test_renamed_attribute_is_refused_with_a_migration_that_moves_the_data(cls: type) -> None:
+    with pytest.raises(UpgradeFailed, match="adds money, while the stored object has coins") as refusal:
+        found(cls)
+    scope: dict[str, Any] = {"Base": cls, "__name__": "edited"}
+    exec("class Mended(Base):\n" + str(refusal.value).partition("\n\n")[2], scope)
+    assert vars(scope["Mended"].__rayraft_migrate__(Till())) == {"money": [1, 2]}
+
+
+def test_renamed_default_in_the_class_body_is_refused() -> None:
+    class Before:
+        total = 0
+
+    class After(Renamed):
+        amount = 0
+
+        def __init__(self, limit: int = 5) -> None: ...
+
+    old = Before()
+    old.total = 7
+    with pytest.raises(UpgradeFailed, match="adds amount, while the stored object has total"):
+        new_attributes(old, load_class(pack_class(After), Till), MACHINE)
+
+
+def test_attribute_may_be_added_beside_overwritten_defaults_and_cached_properties() -> None:
+    class Extended(Plain):
+        visits = 0
+
+        @cached_property
+        def size(self) -> int:
+            return len(self.coins)
+
+    old = Till()
+    vars(old).update(visits=3, size=2)
+    assert "names" in new_attributes(old, load_class(pack_class(Extended), Till), MACHINE).plain
+
+
+def test_attribute_may_be_removed_if_none_is_added() -> None:
+    class Emptied(Till):
+        def __init__(self, limit: int = 5) -> None: ...
+
+    assert found(Emptied) == NO_NEW_ATTRIBUTES

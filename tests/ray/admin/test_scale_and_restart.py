@@ -85,9 +85,7 @@ def cli(*arguments: str) -> str:
     return done.output
 
 
-def test_group_is_scaled_upgraded_and_restarted_under_load(
-    start_group: Start, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_group_is_scaled_upgraded_and_restarted_under_load(start_group: Start) -> None:
     handle = start_group(Ledger, NAME, nodes=1, timeout=60)
     with Marker(handle, "m") as marker:
         for step in (scale_up_past_an_orphan_actor, upgrade_the_class, restart_every_process, replace_the_leader):
@@ -104,8 +102,9 @@ def test_group_is_scaled_upgraded_and_restarted_under_load(
     with pytest.raises(rayraft.GroupExists, match=r"upgrade it with .*cluster.upgrade\(Ledger\)"):
         start_group(Ledger, NAME, nodes=1)
     handle.cluster.shutdown()
-    again = start_group(Ledger, NAME, nodes=1, timeout=60)
-    assert "keeps running its class Revised (version 2), not Ledger" in caplog.text
+    with pytest.raises(rayraft.GroupExists, match=r"has the class Revised \(version 2\), not Ledger.*upgrade=False"):
+        start_group(Ledger, NAME, nodes=1)
+    again = start_group(Ledger, NAME, nodes=1, timeout=60, upgrade=False)
     assert again.seen() == dict.fromkeys(marker.acknowledged, 1)
     assert f"{NAME} now runs Ledger (class version 3)" in cli("upgrade", NAME, "tests.ray.support:Ledger")
     assert versions(again) == {3}

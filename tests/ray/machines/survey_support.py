@@ -66,8 +66,8 @@ def decided(
         lambda _, asked, *__, **___: DiskSurvey({each.place: answers[each.place] for each in asked}, asked),
     )
     monkeypatch.setattr(plan, "session_name", lambda: "session")
-    monkeypatch.setattr("rayraft.ray.startup.plan.owns_ray_cluster", lambda: True)
-    monkeypatch.setattr("rayraft.ray.startup.plan.autoscaler_status", lambda: AutoscalerStatus(0))
+    monkeypatch.setattr("rayraft.ray.startup.ephemeral_storage.owns_ray_cluster", lambda: True)
+    monkeypatch.setattr("rayraft.ray.startup.ephemeral_storage.autoscaler_status", lambda: AutoscalerStatus(0))
     founding = FoundingClass("C", (), (), "", (3, 10))
     template = NodeSpec(group, 1, "", b"", Settings().replica_config(1), placement=placement, data_dir=data_dir)
     options = StartOptions(template, object, founding, nodes, 0)

@@ -257,21 +257,15 @@ def test_strict_disk_scan_raises_on_an_unreadable_directory(tmp_path: Path, monk
     assert read_directories(str(tmp_path)) == []
 
 
-def test_volatile_and_world_writable_data_dir_warnings_are_logged_once(
+def test_existing_group_on_volatile_storage_starts_with_one_warning(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     data = tmp_path / "session_2026-01-02_03-04-05_678901_23"
-    data.mkdir()
-    data.chmod(0o757)
+    founded(data / "node-1", 1, voters=(1,))
     for _ in range(2):
-        resumed(monkeypatch, data)
-    passing, writable = caplog.messages
-    assert passing == (
-        f"'g' stores its data in {data}, which is not permanent (on m1): "
-        "it is in the temporary directory of a Ray session. Choose "
-        "another data_dir for data that you want to keep"
-    )
-    assert writable.endswith(f"`chmod -R go-w {data}`")
+        resumed(monkeypatch, data, nodes=1)
+    (warning,) = caplog.messages
+    assert f"{data}, which is not permanent (on m1): it is in the temporary directory of a Ray session" in warning
 
 
 # --- founding ---------------------------------------------------------------------------------------------------------

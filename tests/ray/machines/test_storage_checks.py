@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -15,7 +14,6 @@ from rayraft.ray.machines.storage_checks import (
     DirectoryUser,
     check_storage,
     is_in_working_dir,
-    is_writable_by_others,
     non_durable_storage_reason,
     ray_cluster_using_directory,
 )
@@ -84,22 +82,6 @@ def test_storage_checks_report_nothing_if_system_files_are_missing(
     monkeypatch.setattr(storage_checks, "MOUNTS", tmp_path / "nothing")
     assert non_durable_storage_reason(tmp_path) == ""
     assert ray_cluster_using_directory(tmp_path) is None
-    assert not is_writable_by_others(tmp_path / "nothing")
-
-
-@pytest.mark.parametrize(
-    ("mode", "group", "is_open"),
-    [(0o700, 7, False), (0o755, 7, False), (0o775, 7, True), (0o775, 5, False), (0o757, 5, True), (0o1777, 5, False)],
-)
-def test_directory_writable_by_other_users_is_detected(
-    monkeypatch: pytest.MonkeyPatch, mode: int, group: int, is_open: bool
-) -> None:
-    """5 is the user, whose own group has the same number.
-
-    With the sticky bit, users can only change their own files.
-    """
-    monkeypatch.setattr(storage_checks.os, "stat", lambda path: os.stat_result((mode, 0, 0, 0, 5, group, 0, 0, 0, 0)))
-    assert is_writable_by_others("data") is is_open
 
 
 def test_storage_check_inspects_node_directories_instead_of_their_parent_if_they_exist(
@@ -107,14 +89,9 @@ def test_storage_check_inspects_node_directories_instead_of_their_parent_if_they
 ) -> None:
     """Each of them may be mounted separately."""
     monkeypatch.setattr(storage_checks, "non_durable_storage_reason", lambda path: f"{path} passes")
-    tmp_path.chmod(0o700)
-    (tmp_path / "node-1").mkdir(0o700)
     disk = str(tmp_path / "node-1")
     assert check_storage(str(tmp_path), []).volatile == f"{tmp_path} passes"
     assert check_storage(str(tmp_path), [disk]).volatile == f"{disk} passes"
-    assert check_storage(str(tmp_path), [disk]).writable == ""
-    (tmp_path / "node-1").chmod(0o777)
-    assert check_storage(str(tmp_path), [disk]).writable == disk
 
 
 RAYLET = """

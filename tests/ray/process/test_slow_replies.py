@@ -27,7 +27,7 @@ from rayraft.ray.sharding import cluster as sharded
 from rayraft.ray.sharding.upgrading import upgrade_shards
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.startup import plan
-from rayraft.ray.startup.attach import reconcile_code
+from rayraft.ray.startup.stored_code import reconcile_code
 
 SLOW_SECONDS, DEADLINE_SECONDS = 100.0, 120.0
 
@@ -134,18 +134,20 @@ def test_resumed_group_is_upgraded_even_if_its_leader_is_slow(monkeypatch: pytes
     group.upgrade.assert_called_once()
 
 
-def test_start_raises_if_it_cannot_tell_whether_to_upgrade(monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(NoQuorum, match="unknown whether it runs your code"):
-        start_edited(slow_group(monkeypatch, math.inf), Origin.RESUMED)
-
-
-@pytest.mark.parametrize("stuck", ["", "a command hangs"])
-def test_connecting_warns_if_the_code_cannot_be_compared(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, stuck: str
+@pytest.mark.parametrize("origin", [Origin.RESUMED, Origin.RUNNING])
+def test_start_raises_if_it_cannot_tell_which_code_the_group_runs(
+    monkeypatch: pytest.MonkeyPatch, origin: Origin
 ) -> None:
-    start_edited(slow_group(monkeypatch, math.inf), Origin.RUNNING, stuck)
+    with pytest.raises(NoQuorum, match="unknown whether it runs your code"):
+        start_edited(slow_group(monkeypatch, math.inf), origin)
+
+
+def test_stuck_group_can_be_reached_even_if_its_code_cannot_be_compared(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    start_edited(slow_group(monkeypatch, math.inf), Origin.RUNNING, "a command hangs")
     assert "unknown whether it runs your code" in caplog.text
-    assert ("did not list the classes of its stored objects" in caplog.text) == bool(stuck)
+    assert "did not list the classes of its stored objects" in caplog.text
 
 
 def test_upgrade_does_not_guess_whether_a_silent_shard_has_migrated(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,6 +6,7 @@ import os
 from collections.abc import Iterable, Iterator
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import cloudpickle
@@ -15,13 +16,15 @@ import ray
 import rayraft
 from rayraft.archive.inspection import describe_archive
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.wire.requests import ACTOR_RULES
+from rayraft.machine.wire.requests import KEY_RULES, LATEST_RULES
 from rayraft.raft.types import Configuration, Entry, EntryKind
 from rayraft.ray.admin.archive import open_chain
+from rayraft.ray.discovery.names import list_groups
 from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeSpec, NodeState
 from rayraft.ray.startup.initial_class import make_blank_machine
-from rayraft.ray.startup.launch import construct_once, should_construct_once
+from rayraft.ray.startup.launch import construct_once, should_construct_once, supported_rules
+from rayraft.ray.wire import OLDEST_PROTOCOL, PROTOCOL_VERSION
 from rayraft.storage import initial_state
 from rayraft.testing import Sandbox
 from tests.support import until
@@ -84,7 +87,7 @@ def nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Nodes]:
 
 @pytest.mark.long
 def test_no_other_replica_witness_restart_or_new_node_constructs(nodes: Nodes) -> None:
-    construct_once(nodes.call, "c", Configuration(voters=VOTERS, witnesses=(3,)))
+    construct_once(nodes.call, "c", Configuration(voters=VOTERS, witnesses=(3,)), LATEST_RULES)
     nodes.call(VOTERS, "seal")
     (digest,) = nodes.digests(1, 2)
     nodes.restart(*VOTERS, 4)
@@ -95,11 +98,11 @@ def test_no_other_replica_witness_restart_or_new_node_constructs(nodes: Nodes) -
 
 @pytest.mark.long
 def test_interrupted_bootstrap_does_not_mix_the_states_of_two_attempts(nodes: Nodes) -> None:
-    construct_once(nodes.call, "c", Configuration(voters=VOTERS))
+    construct_once(nodes.call, "c", Configuration(voters=VOTERS), LATEST_RULES)
     nodes.restart(*VOTERS)
     nodes.checkpoint.touch()
     assert should_construct_once(nodes.call, Weights, nodes.call(VOTERS, "report"))
-    construct_once(nodes.call, "c", Configuration(voters=VOTERS))
+    construct_once(nodes.call, "c", Configuration(voters=VOTERS), LATEST_RULES)
     nodes.call([1], "seal")
     nodes.restart(*VOTERS)
     nodes.call(VOTERS, "seal")
@@ -108,20 +111,34 @@ def test_interrupted_bootstrap_does_not_mix_the_states_of_two_attempts(nodes: No
 
 @pytest.mark.long
 def test_initial_state_has_the_rules_that_all_nodes_support(nodes: Nodes) -> None:
-    construct_once(nodes.call, "c", Configuration(voters=VOTERS))
+    construct_once(nodes.call, "c", Configuration(voters=VOTERS), LATEST_RULES)
     nodes.call(VOTERS, "seal")
-    assert nodes[2].lifecycle.running_loop().run(lambda replica: replica.machine.sessions.rules) == ACTOR_RULES
+    assert nodes[2].lifecycle.running_loop().run(lambda replica: replica.machine.sessions.rules) == LATEST_RULES
 
 
-def test_start_resolves_references_and_warns_about_changed_arguments(
-    start_group: Any, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_new_group_gets_the_latest_rules_unless_a_node_is_of_the_previous_release() -> None:
+    current: Any = SimpleNamespace(protocol=PROTOCOL_VERSION)
+    previous: Any = SimpleNamespace(protocol=OLDEST_PROTOCOL)
+    assert supported_rules([current, current]) == LATEST_RULES
+    assert supported_rules([current, previous]) == KEY_RULES
+
+
+def test_start_resolves_references_and_refuses_changed_arguments(start_group: Any, tmp_path: Path) -> None:
     start = partial(start_group, Configured, "arguments", nodes=1, supervise=False)
     assert start(args=(ray.put(["a"]),)).note("b") == 2
-    start(kwargs={"notes": ray.put(["a"])}).cluster.shutdown()
-    assert "(changed:" not in caplog.text
-    assert start(args=(["a"],), kwargs={"rate": 1}).all() == ["a", "b"]
-    assert "(changed: rate)" in caplog.text
+    with pytest.raises(rayraft.BadConfiguration, match=r"\(changed: notes\)"):
+        start(args=(["z"],), archive=tmp_path / "archive")
+    assert not (tmp_path / "archive").exists()
+    running = start(kwargs={"notes": ray.put(["a"])})
+    running.cluster.backup(tmp_path / "backup")
+    running.cluster.shutdown()
+    with pytest.raises(rayraft.BadConfiguration, match=r"\(changed: rate\).*allow_changed_args=True"):
+        start(args=(["a"],), kwargs={"rate": 1})
+    assert "arguments" not in list_groups()
+    assert start(args=(["a"],), kwargs={"rate": 1}, allow_changed_args=True).all() == ["a", "b"]
+    with pytest.raises(rayraft.BadConfiguration, match=r"\(changed: notes\).*without args"):
+        rayraft.restore(tmp_path / "backup", Configured, args=(["z"],), name="copy", data_dir=tmp_path / "copy")
+    assert not (tmp_path / "copy").exists()
 
 
 @pytest.mark.long

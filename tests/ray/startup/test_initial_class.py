@@ -16,6 +16,7 @@ import pytest
 from rayraft.errors import BadConfiguration, ClassNotLoadable, StorageError
 from rayraft.machine.code import classes
 from rayraft.machine.code.classes import is_python_compatible, pack_class
+from rayraft.machine.code.fingerprint import edited_parts, fingerprint_class
 from rayraft.machine.code.modules import Source
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.ray.machines.disk_survey import read_directories
@@ -228,20 +229,22 @@ def test_class_check_allows_removed_commands_if_the_original_class_is_stored_on_
 
 
 @pytest.mark.parametrize(
-    ("founded", "warned"),
+    ("founded", "is_refused"),
     [
-        ([FOUNDED, FOUNDED], 0),
-        ([changed(code="edited")] * 3, 1),
-        ([changed(code="edited", python=(3, 99))], 0),
-        ([changed(code="")], 0),
-        ([], 0),
+        ([FOUNDED, FOUNDED], False),
+        ([changed(code="edited")] * 3, True),
+        ([changed(code="edited", python=(3, 99))], False),
+        ([changed(code="")], False),
+        ([], False),
     ],
 )
-def test_class_edited_since_bootstrap_logs_one_warning_on_the_same_python_version(
-    founded: list[FoundingClass], warned: int, caplog: pytest.LogCaptureFixture
+def test_edited_class_replays_a_log_without_a_stored_class_only_if_accepted(
+    founded: list[FoundingClass], is_refused: bool
 ) -> None:
-    check_initial_class("bank", FOUNDED, founded)
-    assert caplog.text.count("the code of Purse was edited since 'bank' was bootstrapped") == warned
+    if is_refused:
+        with pytest.raises(BadConfiguration, match=r"Purse was edited since 'bank' was bootstrapped.*upgrade=True"):
+            check_initial_class("bank", FOUNDED, founded)
+    assert check_initial_class("bank", FOUNDED, founded, accepts_edits=is_refused)
 
 
 def test_disk_scan_reports_the_initial_class_and_whether_it_is_stored(tmp_path: Path) -> None:
@@ -256,3 +259,29 @@ def test_disk_scan_reports_the_initial_class_and_whether_it_is_stored(tmp_path: 
     record_upgrade_on_disk(directory)
     assert read_directories(str(tmp_path))[0].keeps_class
     assert founding_machine(directory) is not None
+
+
+def test_class_of_a_notebook_does_not_look_edited_after_calls_have_changed_its_values() -> None:
+    cell = """
+import rayraft
+SEEN = []
+class Tally:
+    counts = {}
+    @rayraft.command
+    def add(self, key):
+        self.counts[key] = 1
+        SEEN.append(key)
+"""
+
+    def define(source: str) -> type:
+        scope: dict[str, Any] = {"__name__": "__main__"}
+        exec(source, scope)
+        cls: type = scope["Tally"]
+        return cls
+
+    machine = make_initial_machine(cloudpickle.dumps((define(cell), (), {})))
+    machine.live_object().add("a")
+    running = machine.code(()).parts
+    assert edited_parts(running, fingerprint_class(define(cell), (), {}).parts) == []
+    edited = define(cell.replace("SEEN = []", "SEEN = [0]"))
+    assert edited_parts(running, fingerprint_class(edited, (), {}).parts) == ["SEEN"]

@@ -12,6 +12,7 @@ import textwrap
 import threading
 import uuid
 from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -24,6 +25,7 @@ import rayraft
 from rayraft.cli import app
 from rayraft.ray.admin.cluster import Origin
 from rayraft.ray.spec import NodeReport, NodeState
+from rayraft.ray.startup import stored_code
 from rayraft.storage.guards.identity import create_identity, seal
 from rayraft.storage.log.rocks_store import RocksLogStore
 from tests.ray.recorded import Recorded
@@ -290,19 +292,36 @@ def test_restart_with_edited_code_upgrades_the_class_but_replays_the_log_with_ol
     start_group: Start, caplog: pytest.LogCaptureFixture
 ) -> None:
     start_group(purse(), "edited", nodes=1).add()
-    beside = start_group(purse(edited=True), "edited", nodes=1)
-    assert "'edited' keeps running its stored code for Purse (version 0), which differs from yours (edited: add)" in (
-        caplog.text
-    )
+    with pytest.raises(rayraft.GroupExists, match=r"other code for Purse \(version 0; edited: add\).*upgrade=False"):
+        start_group(purse(edited=True), "edited", nodes=1)
+    beside = start_group(purse(edited=True), "edited", nodes=1, upgrade=False)
     assert beside.add() == 2
     beside.cluster.shutdown()
     caplog.clear()
     with pytest.raises(rayraft.BadConfiguration, match=r"bootstrapped with the class .*Purse .*not Other"):
         start_group(Other, "edited", nodes=1)
     start_group(purse(edited=True), "edited", nodes=1, upgrade=False).cluster.shutdown()
-    assert "keeps running its stored code" in caplog.text
-    caplog.clear()
-    again = start_group(purse(edited=True), "edited", nodes=1)
+    assert "now runs the edited code" not in caplog.text
+
+    # A second worker arrives after the first has resumed the group, but before it has upgraded it.
+    upgrade, wait = rayraft.Cluster.upgrade, stored_code.wait_until_resumed
+    is_waiting, late_starts = threading.Event(), []
+
+    def wait_for_the_first_worker(name: str) -> None:
+        is_waiting.set()
+        wait(name)
+
+    def upgrade_after_another_start(cluster: rayraft.Cluster, cls: type, **options: Any) -> int:
+        late_starts.append(pool.submit(start_group, purse(edited=True), "edited", nodes=1))
+        until(is_waiting.is_set)
+        return upgrade(cluster, cls, **options)
+
+    with ThreadPoolExecutor(1) as pool, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(stored_code, "wait_until_resumed", wait_for_the_first_worker)
+        patch.setattr(rayraft.Cluster, "upgrade", upgrade_after_another_start)
+        again = start_group(purse(edited=True), "edited", nodes=1)
+        (late,) = late_starts
+        late.result()
     assert "'edited' now runs the edited code of Purse (version 1; edited: add)" in caplog.text
     assert again.add() == 12
     again.cluster.shutdown()

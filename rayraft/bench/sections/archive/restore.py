@@ -62,7 +62,7 @@ def _start(plan: Plan, name: str, directory: Path, **options: Any) -> tuple[Any,
     """Return a handle, and the time until every node had applied the log."""
     options |= {"nodes": plan.nodes, "settings": plan.settings, "start_timeout": TIMEOUT_SECONDS}
     begin = clock()
-    handle: Any = start(KeyValue, name=name, data_dir=directory, allow_colocated=True, **options)
+    handle: Any = start(KeyValue, name=name, data_dir=directory, allow_colocated=True, allow_ephemeral=True, **options)
     try:
         wait_until_caught_up(handle.cluster, TIMEOUT_SECONDS)
     except BaseException:

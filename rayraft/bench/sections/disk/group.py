@@ -90,7 +90,7 @@ class GrowingGroup:
         begin = clock()
         self._handle = start(
             self._cls, name=self._name, nodes=self._plan.nodes, data_dir=self._directory, allow_colocated=True,
-            settings=self._plan.settings, timeout=CALL_TIMEOUT_SECONDS, start_timeout=timeout,
+            settings=self._plan.settings, timeout=CALL_TIMEOUT_SECONDS, start_timeout=timeout, allow_ephemeral=True,
         )  # fmt: skip
         self._handle.options(timeout=timeout).get(scattered_key(0))
         seconds, self._term = clock() - begin, 0
