@@ -42,7 +42,7 @@ from tests.machine.test_upgrade import Wallet
 HEAD = """
 import sys
 import cloudpickle
-from rayraft.ray import founding
+from rayraft.ray.startup import initial_class as founding
 from rayraft.ray.startup.initial_class import founding_machine, store_initial_class, make_initial_machine
 from tests.machine.purses import Purse
 from tests.machine.support import run
