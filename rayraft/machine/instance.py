@@ -25,6 +25,7 @@ from rayraft.machine.code.classes import (
     load_class,
     not_loadable_error,
 )
+from rayraft.machine.code.global_state import GlobalState
 from rayraft.machine.code.purpose import Purpose
 from rayraft.machine.disk.disk_dict import has_disk_dict_in_memory
 from rayraft.machine.disk.rows import RowStore, current_rows
@@ -88,6 +89,8 @@ class Instance:
         self.guards = method_guards(cls, self.marks)
         self.is_built_in = cls.__module__.startswith("rayraft.")
         self.class_state = self._class_state_by_class.setdefault(cls, ClassState(cls, empty=self.is_built_in))
+        overlay = loaded.names.overlay  # without one, the modules are those of a test, not of a node
+        self.global_state = GlobalState(cls, overlay, empty=self.is_built_in or overlay is None)
         self.cls, self.loaded_class, self.last_upgrade = cls, loaded, upgraded
 
     def load_packed_class(self, packed: bytes) -> LoadedClass:

@@ -57,6 +57,7 @@ class Snapshots:
             cloudpickle.dump(instance.last_upgrade, stream)
         try:
             state, class_attributes = object_state(instance.obj), instance.class_state.changed_attributes()
+            class_attributes |= instance.global_state.changed_values()
             saved = WithClassState(class_attributes, state) if class_attributes else state
             self.losses.warn(dump(instance.services.wrap_for_snapshot(saved), stream, [instance.obj]), instance.obj)
         except (OSError, RayraftError, MemoryError):  # caused by the disk or memory, not by the state
@@ -69,6 +70,7 @@ class Snapshots:
     def check_picklable(self) -> None:
         """Raise BadConfiguration if the state cannot be pickled, because no snapshot could ever be saved."""
         instance = self._instance
+        instance.global_state.check_iterators()
         try:
             with open(os.devnull, "wb") as sink:
                 losses = with_deep_stack(lambda: dump(object_state(instance.obj), sink, [instance.obj]))
@@ -135,5 +137,6 @@ class Snapshots:
         attributes, state = saved if isinstance(saved, WithClassState) else ({}, saved)
         check_state_is_readable(instance.cls, state, ClassNotLoadable)
         instance.class_state.restore_attributes(attributes)
+        instance.global_state.restore(attributes)
         instance.replace_object(owner.build(state))
         instance.services.generators.restore(generators)  # ``__setstate__`` may have drawn from them

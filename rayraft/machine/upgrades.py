@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from contextlib import suppress
+from typing import Any
 
 from rayraft.errors import UpgradeFailed
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
@@ -13,6 +14,7 @@ from rayraft.machine.calls import (
 )
 from rayraft.machine.code.canonical import dry_run
 from rayraft.machine.code.classes import (
+    LoadedClass,
     Upgraded,
     shipped_sources,
     unpack_class,
@@ -21,21 +23,26 @@ from rayraft.machine.code.compatibility import CompatibilityCheck, visit_objects
 from rayraft.machine.code.migration import MIGRATE_HOOK, migrate
 from rayraft.machine.code.modules import unpack_sources
 from rayraft.machine.code.successors import StoredClasses, list_stored_classes
+from rayraft.machine.code.variables import VariableKey
 from rayraft.machine.disk.rows import CURRENT, RowStore
 from rayraft.machine.instance import Instance
 from rayraft.machine.pickling.recursion import (
+    dump,
     dump_object,
     dumps,
+    save_to_bytes,
 )
 from rayraft.machine.pickling.state import object_state
 from rayraft.machine.pickling.unpickling import (
     class_ids_in_pickle,
     class_names_in_pickle,
     load_object,
+    loads,
 )
 from rayraft.machine.sharding.moves.commands import Mover
 from rayraft.machine.sharding.rollout import Rollout, check_rollout, record_upgrade, rollout_of
 from rayraft.machine.user_code import UserCall
+from rayraft.machine.wire.requests import GLOBAL_RULES
 
 
 class Upgrades:
@@ -74,6 +81,7 @@ class Upgrades:
                 f"rayraft.after has scheduled calls of {', '.join(missing)}, but the new class has no such method. "
                 "Nothing was changed. Keep the method until these calls have run"
             )
+        global_values = self._globals_for(loaded)
         with instance.rows.transaction(), instance.services.without_owner():
             state = self.pickled_state()
             new, *aliases = migrate(
@@ -85,10 +93,27 @@ class Upgrades:
         class_attributes = instance.class_state.changed_attributes()
         instance.use_class(loaded, Upgraded(rollout.version if rollout else instance.version + 1, packed))
         instance.class_state.inherit_values(class_attributes)
+        instance.global_state.adopt(global_values)
         instance.use_migrated_object(load_object(instance.cls, dump_object(new, *aliases)) if aliases else new)
         self._mover.after_upgrade(instance.routes)
         record_upgrade(shard, instance.version, rollout)
         return instance.version
+
+    def _globals_for(self, loaded: LoadedClass) -> dict[VariableKey, Any]:
+        """Return copies of the globals that commands have changed, made of the new version's classes."""
+        values = {} if APPLY_CONTEXT.predates(GLOBAL_RULES) else self._instance.global_state.changed_values()
+        if not values:
+            return {}
+        try:
+            pickled = save_to_bytes(lambda stream: dump(values, stream, [self._instance.obj]))
+            copies: dict[VariableKey, Any] = loads(pickled, loaded.names)
+        except Exception as error:
+            names = ", ".join(name for _, name in values)
+            raise UpgradeFailed(
+                f"the new class cannot load the globals that commands have changed ({names}): {error}. Nothing was "
+                "changed. Keep the classes of their values"
+            ) from error
+        return copies
 
     def _rollout(self, packed: bytes) -> Rollout | None:
         """Return the rollout that a packed class belongs to, or None if this group is not a shard.

@@ -14,6 +14,7 @@ from rayraft.machine.checks.background_work import describe_constructor_error
 from rayraft.machine.checks.determinism import Evidence, find_first_divergence, snapshot_of
 from rayraft.machine.checks.lint import determinism_warning, warn_of_ray_work_and_sleeps
 from rayraft.machine.code.class_state import ClassState, class_state_warning
+from rayraft.machine.code.global_state import GlobalState
 from rayraft.machine.code.initial_arguments import PlainArguments, changed_parameters, plain_arguments
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.pickling import cloudpickle_private
@@ -43,6 +44,7 @@ class Blueprint:
         self._plain_arguments = PlainArguments({}, [])
         with suppress(TypeError, ValueError):  # `build` reports arguments that do not fit
             self._plain_arguments = plain_arguments(cls, args, kwargs)
+        self._global_state = GlobalState(cls, None, empty=True)  # until the constructor has run
         pickle_with_visitor((cls, args, kwargs), self._remember_class)
 
     def _remember_class(self, value: Any) -> None:
@@ -78,6 +80,8 @@ class Blueprint:
         machine = self._construct()
         if not self.is_builtin:
             self._initial_state = snapshot_of(machine)
+            self._global_state = GlobalState(self.cls, None)
+            self._global_state.check_iterators()
         return machine
 
     def _construct(self) -> ReplicatedMachine:
@@ -95,12 +99,20 @@ class Blueprint:
         replicated.sessions.rules = LATEST_RULES
         return replicated
 
-    def verify_replay(self, entries: list[Entry], digest: bytes) -> None:
-        """Raise StateDiverged unless replaying ``entries`` on a second replica produces ``digest``."""
+    def _replay(self, entries: list[Entry]) -> bytes:
+        """Return the digest of a second replica that has applied ``entries``."""
         second = self.build()
         for entry in entries:
             second.apply(entry)
-        if second.digest() == digest:
+        return second.digest()
+
+    def verify_replay(self, entries: list[Entry], digest: bytes) -> None:
+        """Raise StateDiverged unless replaying ``entries`` on a second replica produces ``digest``."""
+        has_changed_globals = bool(self._global_state.changed_values())
+        with self._global_state.with_first_values():
+            if self._replay(entries) == digest:
+                return
+        if has_changed_globals and self._replay(entries) == digest:  # the test has patched them, not the commands
             return
         difference = None
         with suppress(CommandFailed):

@@ -31,7 +31,7 @@ _MUTATING_METHODS = {name for kind in _MUTABLE_TYPES for name in dir(kind) if no
 
 
 class WithClassState(NamedTuple):
-    """Wraps the state in a snapshot if class attributes have changed since the class was created."""
+    """Wraps the state in a snapshot if class attributes or globals have changed since the class was created."""
 
     attributes: dict[ClassAttributeKey, Any]
     state: Any

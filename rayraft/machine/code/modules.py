@@ -262,13 +262,18 @@ class Overlay:
         """Return the attribute ``name`` of one of the overlay's modules, or None if either does not exist."""
         if module not in self.sources:
             return None
-        value: Any = self._get_module(module)
-        if value is None:
-            with self.installed():
-                value = importlib.import_module(module)
+        value: Any = self.import_module(module)
         for part in name.split("."):
             value = getattr(value, part, None)
         return value
+
+    def import_module(self, name: str) -> ModuleType:
+        """Return one of the overlay's modules, whether or not it is installed."""
+        module = self._get_module(name)
+        if module is not None:
+            return module
+        with self.installed():
+            return importlib.import_module(name)
 
     def module_globals(self) -> Iterator[Any]:
         """Yield the globals of the overlay's imported modules."""

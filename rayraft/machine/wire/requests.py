@@ -40,6 +40,7 @@ EXIT_RULES = 4  # a command gets BadCall if it calls Ray to end its process, or 
 KEPT_VALUE_RULES = 5  # a change through a kept reference to a `DiskDict` value is stored
 RESHARD_RULES = 5  # a move reloads every object that has state hooks
 ISOLATION_RULES = 5  # a shard refuses and reverts a command that uses a `by_key` row of another key
+GLOBAL_RULES = 5  # an upgrade keeps the globals that commands have changed
 LATEST_RULES = 5
 RequestKey: TypeAlias = tuple[int, int]  # (session, number)
 

@@ -1,0 +1,158 @@
+"""Track state that commands keep outside the object and its class, such as a global counter.
+
+Snapshots include each such variable that differs from its first value, next to the class attributes. An earlier version
+ignores them there. What cannot be pickled, such as a connection, belongs to the process and is left out.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from types import FunctionType, MethodType, ModuleType
+from typing import Any, NamedTuple
+
+from rayraft.errors import BadConfiguration
+from rayraft.machine.code.modules import Overlay
+from rayraft.machine.code.variables import UNBOUND, Variable, VariableKey, variables_of
+from rayraft.machine.hashing.content import content_digest
+from rayraft.machine.pickling.by_value import pickle_with_visitor
+from rayraft.machine.pickling.fidelity.constants import constants_of, is_sentinel
+from rayraft.machine.pickling.locks import is_lock_class
+
+_MAX_COPY_BYTES = 1 << 20  # a copy of the first value is kept in memory up to this pickled size
+_CODE_TYPES = (type, FunctionType, ModuleType)
+_PACKAGES_OF_HANDLES = ("ray", "rayraft")  # their objects are valid in only one cluster
+
+
+class FirstValue(NamedTuple):
+    variable: Variable  # keeps the ID of its holder from being reused
+    value: Any  # it may have been changed in place since
+    digest: bytes | None  # None if the value cannot be saved
+    copy: Any  # UNBOUND if there is none
+
+
+# By the ID of a variable's holder, and its name. Versions of a class share the modules whose source is the same.
+_first_values_in_process: dict[tuple[int, str], FirstValue] = {}
+
+
+class GlobalState:
+    """The variables that the commands of a class can reach, with their values from before the first of them ran."""
+
+    def __init__(self, cls: type, overlay: Overlay | None, *, empty: bool = False) -> None:
+        """Without an ``overlay``, the modules are the caller's own, and their current values count as the first."""
+        self._cls = cls
+        self._first: dict[VariableKey, FirstValue] = {}
+        self._constants: set[int] = set()
+        if empty:
+            return
+        self._constants = set(map(id, constants_of(cls).values()))  # now, so that no later value counts as one
+        first_values = {} if overlay is None else _first_values_in_process
+        for key, variable in variables_of(cls, overlay).items():
+            identity = id(variable.holder), variable.name
+            if identity not in first_values:
+                first_values[identity] = self._record(variable)
+            self._first[key] = first_values[identity]
+
+    def _record(self, variable: Variable) -> FirstValue:
+        value = self._read(variable)
+        digest, duplicate = None, UNBOUND
+        size = self._pickled_size(value)
+        if size is not None:
+            with suppress(Exception):  # hashing and copying run the value's own methods
+                digest = content_digest(value)
+                if size <= _MAX_COPY_BYTES and value is not UNBOUND:
+                    duplicate = copy.deepcopy(value)
+        return FirstValue(variable, value, digest, duplicate)
+
+    def _read(self, variable: Variable) -> Any:
+        value = variable.read()
+        if not variable.is_attributes:
+            return value
+        return {name: part for name, part in value.items() if self._pickled_size(part) is not None}
+
+    def _pickled_size(self, value: Any) -> int | None:
+        """Return None for a value that a snapshot must not include. Code counts as nothing."""
+        may_hold_locks = type(value).__module__ in ("builtins", "collections")  # unlike a library's client
+
+        def visit(obj: Any) -> tuple[Any, ...] | None:
+            kind = type(obj)
+            if kind is self._cls or str(kind.__module__).partition(".")[0] in _PACKAGES_OF_HANDLES:
+                raise TypeError
+            is_code = issubclass(kind, _CODE_TYPES) and obj is not tuple
+            return (tuple, ()) if is_code or (may_hold_locks and is_lock_class(kind)) else None
+
+        try:
+            return len(pickle_with_visitor(value, visit))
+        except Exception:
+            return None
+
+    def _is_changed(self, first: FirstValue, value: Any) -> bool:
+        if value is UNBOUND or (value is first.value and self._is_tracked_elsewhere(value)):
+            return False
+        if first.digest is None or self._pickled_size(value) is None:
+            return False
+        return content_digest(value) != first.digest
+
+    def _is_tracked_elsewhere(self, value: Any) -> bool:
+        if issubclass(type(value), (*_CODE_TYPES, MethodType)):
+            return True
+        is_container = issubclass(type(value), (dict, list, set))
+        return not is_container and any(each.variable.holder is value for each in self._first.values())
+
+    def changed_values(self) -> dict[VariableKey, Any]:
+        """Return the variables that differ from their first values and can be saved."""
+        changed = {}
+        for key, first in self._first.items():
+            value = self._read(first.variable)
+            if self._is_changed(first, value):
+                # A snapshot cannot preserve the identity of a constant, which is of no use for the variable itself.
+                is_constant = value is first.value and id(value) in self._constants and not is_sentinel(value)
+                changed[key] = copy.copy(value) if is_constant else value
+        return changed
+
+    def adopt(self, values: Mapping[VariableKey, Any]) -> None:
+        """Set those of the given variables that the class has."""
+        for key in self._first.keys() & values.keys():
+            self._first[key].variable.write(values[key])
+
+    def restore(self, values: Mapping[VariableKey, Any]) -> None:
+        """Set the given variables, and reset all others to their first values."""
+        self._reset(self.changed_values().keys() - values.keys())
+        self.adopt(values)
+
+    def _reset(self, keys: Iterable[VariableKey]) -> None:
+        copies: dict[int, Any] = {}  # by the ID of a first value, which several modules may have imported
+        for key in keys:
+            first = self._first[key]
+            if first.value is UNBOUND:
+                first.variable.unbind()
+            elif first.variable.is_attributes and first.copy is not UNBOUND:
+                added = self._read(first.variable).keys() - first.copy.keys()
+                first.variable.write(copy.deepcopy(first.copy))
+                for name in added:
+                    del first.variable.read()[name]
+            elif first.copy is not UNBOUND:
+                first.variable.write(copies.setdefault(id(first.value), copy.deepcopy(first.copy)))
+
+    @contextmanager
+    def with_first_values(self) -> Iterator[None]:
+        """Let the block work on copies of the first values of the changed variables."""
+        current = {key: self._read(self._first[key].variable) for key in self.changed_values()}
+        self._reset(current)
+        try:
+            yield
+        finally:
+            self.adopt(current)
+
+    def check_iterators(self) -> None:
+        """Raise BadConfiguration for an iterator that cannot be saved, because every use changes it."""
+        for (_, name), first in self._first.items():
+            kind = type(first.value)
+            is_standard = kind.__module__ in ("builtins", "itertools")  # unlike a file or a cursor
+            if first.digest is None and is_standard and issubclass(kind, Iterator):
+                raise BadConfiguration(
+                    f"{self._cls.__name__} uses the global {name}, a {kind.__name__} that cannot be saved, so it "
+                    "would start over after a restart. Keep its position in an attribute instead, such as a "
+                    "number that __init__ sets and a command increases"
+                )

@@ -1,0 +1,186 @@
+"""List the variables outside an object that its commands can reach: globals, closures and other classes' attributes.
+
+Names in the code only say where to look. Whether a variable has changed is observed
+(`rayraft.machine.code.global_state`).
+"""
+
+from __future__ import annotations
+
+import dis
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from enum import Enum
+from functools import partial
+from itertools import islice
+from types import CellType, CodeType, FunctionType, MethodType, ModuleType
+from typing import Any, NamedTuple, TypeAlias
+
+from rayraft.machine.api.decorators import marked_methods
+from rayraft.machine.code.functions import functions_for_attribute, nested_code_objects, underlying_functions
+from rayraft.machine.code.modules import MAIN_MODULE, Overlay, is_user_module, modules_of_from_import
+from rayraft.machine.pickling import cloudpickle_private
+
+VariableKey: TypeAlias = tuple[str, str]  # (scope, name); snapshots store these
+UNBOUND: Any = object()
+MAX_SEARCHED_ITEMS = 1_000  # of a container, which may be a table of functions
+_LOOKUPS_BY_STRING = frozenset({"getattr", "attrgetter", "methodcaller", "vars"})
+_ALL_ATTRIBUTES = "__dict__"
+
+
+class Variable(NamedTuple):
+    holder: Any  # a namespace, a class, a cell or an instance
+    name: str
+
+    def read(self) -> Any:
+        if type(self.holder) is CellType:
+            with suppress(ValueError):
+                return self.holder.cell_contents
+            return UNBOUND
+        namespace = self.holder if type(self.holder) is dict else vars(self.holder)
+        return namespace if self.is_attributes else namespace.get(self.name, UNBOUND)
+
+    def write(self, value: Any) -> None:
+        if type(self.holder) is CellType:
+            self.holder.cell_contents = value
+        elif type(self.holder) is dict:
+            self.holder[self.name] = value
+        elif self.is_attributes:
+            vars(self.holder).update(value)
+        else:
+            setattr(self.holder, self.name, value)
+
+    def unbind(self) -> None:
+        if type(self.holder) is dict:
+            del self.holder[self.name]
+
+    @property
+    def is_attributes(self) -> bool:
+        """Whether this stands for all attributes of an instance, which others may refer to and so must stay."""
+        return self.name == _ALL_ATTRIBUTES
+
+
+def variables_of(cls: type, overlay: Overlay | None) -> dict[VariableKey, Variable]:
+    """Return the variables in the user's code that anything but the queries of ``cls`` can reach."""
+    search = _Search(cls, overlay)
+    search.run()
+    return search.variables
+
+
+class _Search:
+    def __init__(self, cls: type, overlay: Overlay | None) -> None:
+        self.variables: dict[VariableKey, Variable] = {}
+        self._cls = cls
+        self._overlay = overlay
+        self._seen = {id(base): base for base in cls.__mro__}  # `ClassState` has their attributes
+        self._modules: list[ModuleType] = []
+        self._pending: list[Callable[[], None]] = []
+        marks = marked_methods(cls)
+        self._queries = {name for name, mark in marks.items() if not mark.is_command}
+        self._mentioned = {name for name in dir(cls) if name.startswith("__")} | (marks.keys() - self._queries)
+
+    def run(self) -> None:
+        """Follow each attribute name that the code mentions, on the class and on each module that it uses."""
+        size = None
+        while size != (size := (len(self._seen), len(self._mentioned))):
+            if not _LOOKUPS_BY_STRING.isdisjoint(self._mentioned):
+                self._mentioned |= {*dir(self._cls)} - self._queries
+            for name in sorted(self._mentioned):
+                for function in functions_for_attribute(self._cls, name):
+                    self._follow(function, "")
+                for base in self._cls.__mro__:
+                    if name in vars(base) and not name.startswith("__"):
+                        self._follow(vars(base)[name], "")
+                for module in self._modules:
+                    if name in vars(module):
+                        self._add(self._scope(module.__name__), Variable(vars(module), name))
+            while self._pending:
+                self._pending.pop()()
+
+    def _scope(self, module: str) -> str:
+        """Omit the name of the class's own module, because an upgrade may move the class."""
+        return "global " + ("" if module == self._cls.__module__ else module)
+
+    def _is_users(self, module: Any) -> bool:
+        if not isinstance(module, str) or module.partition(".")[0] == "rayraft":
+            return False
+        if module in (MAIN_MODULE, self._cls.__module__):
+            return True
+        return is_user_module(module) if self._overlay is None else module in self._overlay.sources
+
+    def _add(self, scope: str, variable: Variable) -> None:
+        key = scope, variable.name
+        if key not in self.variables and not (variable.name.startswith("__") and variable.name.endswith("__")):
+            self.variables[key] = variable
+            self._follow(variable.read(), f"{scope}.{variable.name}")
+
+    def _follow(self, value: Any, path: str) -> None:
+        """Search a value later, which keeps the stack flat. ``path`` names it, if a variable holds it."""
+        if id(value) not in self._seen:
+            self._seen[id(value)] = value
+            self._pending.append(partial(self._search, value, path))
+
+    def _search(self, value: Any, path: str) -> None:
+        kind: type = type(value)
+        if kind is FunctionType:
+            self._search_function(value, path)
+        elif issubclass(kind, ModuleType):
+            if self._is_users(value.__name__):
+                self._modules.append(value)
+                self._seen[id(vars(value))] = value  # so that `run` makes another round
+        elif issubclass(kind, type):
+            self._search_class(value)
+        elif kind is MethodType:
+            self._follow(value.__self__, path)
+            self._follow(value.__func__, "")
+        elif kind is partial:
+            self._follow(value.func, path)
+        elif kind in (dict, list, tuple):
+            for item in islice(value.values() if kind is dict else value, MAX_SEARCHED_ITEMS):
+                self._follow(item if callable(item) else type(item), "")
+        elif self._is_users(kind.__module__):
+            self._follow(kind, "")
+            if path and kind.__dictoffset__ and not issubclass(kind, Enum):
+                self.variables[path, _ALL_ATTRIBUTES] = Variable(value, _ALL_ATTRIBUTES)
+        elif kind.__module__ in ("builtins", "functools"):  # a property, a static method or a cached function
+            for function in underlying_functions(value):
+                self._follow(function, "")
+
+    def _search_class(self, cls: type) -> None:
+        if not self._is_users(cls.__module__):
+            return
+        for base in cls.__bases__:
+            self._follow(base, "")
+        for name, member in list(vars(cls).items()):
+            if hasattr(type(member), "__get__"):
+                self._follow(member, "")
+            elif not issubclass(cls, Enum):
+                self._add(f"{self._scope(cls.__module__)}:{cls.__name__}", Variable(cls, name))
+
+    def _search_function(self, function: FunctionType, path: str) -> None:
+        for wrapped in underlying_functions(function):
+            self._follow(wrapped, "")
+        namespace = function.__globals__
+        if not self._is_users(namespace.get("__name__")):
+            return
+        scope = self._scope(namespace["__name__"])
+        for name in sorted(cloudpickle_private.extract_code_globals(function.__code__)):
+            self._add(scope, Variable(namespace, name))
+        for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+            self._add(f"{path or scope}:{function.__qualname__}", Variable(cell, name))
+        for code in nested_code_objects(function.__code__):
+            self._mentioned.update(code.co_names)
+            for module in _imported_modules(code, namespace.get("__package__") or ""):
+                self._follow_import(module)
+
+    def _follow_import(self, module: str) -> None:
+        """Import a module now that a function imports when it runs, because its first values must be known."""
+        if self._overlay is not None and self._is_users(module):
+            with suppress(Exception):  # the function gets this error too
+                self._follow(self._overlay.import_module(module), "")
+
+
+def _imported_modules(code: CodeType, package: str) -> Iterator[str]:
+    instructions = [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
+    for level, names, module in zip(instructions, instructions[1:], instructions[2:], strict=False):
+        if module.opname == "IMPORT_NAME":
+            yield from modules_of_from_import(package, level.argval, module.argval, names.argval or ())
