@@ -31,7 +31,7 @@ from tests.docs.pages import ROOT, blocks
 from tests.machine.support import for_both_stores
 from tests.support import until
 
-numbers = itertools.count()
+numbers = SimpleNamespace(source=(number for number in itertools.count()))  # a replay cannot rewind it
 
 
 class Notes:
@@ -51,7 +51,7 @@ class Notes:
 
     @rayraft.command
     def add_from_outside(self) -> None:
-        self.items.append(next(numbers))
+        self.items.append(next(numbers.source))
 
     @rayraft.command
     def add_unpicklable(self) -> None:

@@ -17,6 +17,7 @@ from rayraft.machine.pickling.state import cached_property_names, has_custom_sta
 CONTAINER_TYPES = frozenset({dict, list, set, bytearray, defaultdict, OrderedDict, Counter, deque})
 ABSENT: Any = object()  # the value of a key that a dict does not have
 _CONTAINERS = (dict, list, set, bytearray, deque)
+_OBJECTS_PER_KEY, _ITEMS_PER_KEY = 20, 500
 _CODE = (type, FunctionType, ModuleType)
 
 
@@ -107,22 +108,43 @@ class Outline:
     What an object with its own ``__getstate__`` holds may not be state, so it is included only if ``is_exhaustive``.
     """
 
-    def __init__(self, attributes: Mapping[str, Any], objects: int, items: int, *, is_exhaustive: bool = False) -> None:
+    def __init__(
+        self,
+        attributes: Mapping[str, Any],
+        objects: int,
+        items: int,
+        *,
+        keys: Collection[Any] = (),
+        is_exhaustive: bool = False,
+    ) -> None:
+        """What a dict has under one of ``keys``, the arguments of a call, is included regardless of the limits."""
         self._contents: list[Contents] = []
         self.uncertain_attributes: set[str] = set()  # those that lead to such an object
         self._items_left = items
         self._is_exhaustive = is_exhaustive
-        seen: set[int] = set()
+        self._keys = keys
+        self._seen: set[int] = set()
         pending = [(name, value) for name, value in attributes.items() if type(value) not in PLAIN_TYPES]
-        limit = len(pending) + objects
+        self._search(pending, len(pending) + objects)
+
+    def _search(self, pending: list[tuple[str, Any]], limit: int) -> None:
         for attribute, value in pending:  # grows during iteration
-            if id(value) in seen:
+            if id(value) in self._seen:
                 continue
-            seen.add(id(value))
+            self._seen.add(id(value))
             parts = self._record(attribute, value)
             if len(pending) < limit:
                 compound = ((attribute, part) for part in parts if type(part) not in PLAIN_TYPES)
                 pending += islice(compound, limit - len(pending))
+            if self._keys and issubclass(type(value), dict):
+                self._search_under_keys(attribute, value)
+
+    def _search_under_keys(self, attribute: str, mapping: dict[Any, Any]) -> None:
+        for key in self._keys:
+            value = dict.get(mapping, key)
+            if type(value) not in PLAIN_TYPES and id(value) not in self._seen:
+                self._items_left += _ITEMS_PER_KEY
+                self._search([(attribute, value)], _OBJECTS_PER_KEY)
 
     def _record(self, attribute: str, value: Any) -> Iterable[Any]:
         """Record a value's own contents, and return its parts."""

@@ -23,6 +23,7 @@ from rayraft.machine.api.guards import GUARD_SUFFIX, bind_query, method_guards
 from rayraft.machine.calls import Call, decode_calls, load_call
 from rayraft.machine.checks.cache_fills import CacheTrial, may_be_cache, without_lookups
 from rayraft.machine.checks.outline import ABSENT, CONTAINER_TYPES, Outline, Write
+from rayraft.machine.checks.read_values import DISK_VALUE, ReadValues
 from rayraft.machine.code.classes import LoadedClass
 from rayraft.machine.code.layout import attributes_of, slots_of
 from rayraft.machine.hashing.content import content_digest
@@ -314,12 +315,17 @@ class QueryGuard:
     def _run_checked(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
         """Run a query and undo its changes. Raise BadCall unless they only filled caches."""
         is_thorough = self._remaining_checks[name] > 0
-        baseline = self._take_baseline(name, is_thorough)
+        arguments = [*args, *kwargs.values()]
+        baseline = self._take_baseline(name, is_thorough, arguments)
         if is_thorough:
             self._schedule_full_checks({**self._remaining_checks, name: self._remaining_checks[name] - 1})
         query = partial(self._run_sampling, name, is_thorough, *args, **kwargs)
         try:
-            result = query()
+            with ReadValues() as read_values:
+                result = query()
+            if read_values.were_written(arguments) and not name.endswith(GUARD_SUFFIX):
+                self._flag_mutating_query(name, [DISK_VALUE], is_write=True)
+                raise BadCall(self._refusal(name, DISK_VALUE))
         except BaseException:  # the caller gets this error, and so expects no effect
             if changed := self._find_changes(baseline):
                 self._undo_mutations(baseline)
@@ -332,7 +338,7 @@ class QueryGuard:
             result = deepcopy(result)  # it may alias state that is about to be restored
         declared_state = self._declared_digest()
         try:
-            is_harmless = self._only_fills_caches(name, baseline, query, result, [*args, *kwargs.values()])
+            is_harmless = self._only_fills_caches(name, baseline, query, result, arguments)
         finally:
             is_explained = self._undo_mutations(baseline)
         is_declared_cache = declared_state is not None and declared_state == self._declared_digest()
@@ -343,7 +349,7 @@ class QueryGuard:
             raise BadCall(self._refusal(name, _listed(changed)))
         return result
 
-    def _take_baseline(self, name: str, is_thorough: bool) -> Baseline:
+    def _take_baseline(self, name: str, is_thorough: bool, arguments: list[Any]) -> Baseline:
         """Record the object before a call. Raise BadCall if a query that has written could do so unnoticed."""
         self._hide_caches()
         shallow = take_shallow_snapshot(self._attributes)
@@ -355,7 +361,8 @@ class QueryGuard:
         if name in self._writing_queries and not is_plain:
             raise BadCall(self._refusal(name, self.mutating_queries[name]))
         limits = FULL_OUTLINE if is_thorough else CALL_OUTLINE
-        return Baseline(shallow, Outline(self._state_attributes(), *limits), None)
+        keys = [argument for argument in arguments if type(argument) in PLAIN_TYPES]
+        return Baseline(shallow, Outline(self._state_attributes(), *limits, keys=keys), None)
 
     def _declared_digest(self) -> bytes | None:
         """Return the digest of what the class has declared to be its state, if it has."""

@@ -171,6 +171,7 @@ class RowStore:
         # the key, the new row and the old row of every change, including a rollback.
         self.check_write: Callable[..., bool] | None = None
         self.on_write: Callable[[bytes, bytes | None, bytes | None], None] | None = None
+        self.on_query_read: Callable[[Any], None] | None = None  # gets each mutable value that a query unpickles
         self.buffered_bytes = 0
         self.scanned_bytes = 0  # of all pages so far
         self.next_table = 0  # the highest table number so far; the first table gets 1

@@ -269,8 +269,11 @@ class StoredTable:
                 f"the value at {_format_key(row_key)} cannot be unpickled: {error}. Fix its class, overwrite it, or "
                 "remove it with del"
             ) from error
-        if type(value) not in IMMUTABLE_TYPES and rows.is_writable:
-            rows.open_value(row_key, value, self._store_changes, len(record))
+        if type(value) not in IMMUTABLE_TYPES:
+            if rows.is_writable:
+                rows.open_value(row_key, value, self._store_changes, len(record))
+            elif rows.on_query_read is not None:
+                rows.on_query_read(value)
         return value
 
     def keep(self, values: dict[bytes, Any]) -> None:

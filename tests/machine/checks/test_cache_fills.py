@@ -12,6 +12,7 @@ from typing import Any
 import numpy
 import pytest
 
+from rayraft import DiskDict
 from rayraft.errors import BadCall
 from rayraft.machine.api.decorators import command, query
 from rayraft.machine.checks import query_guard
@@ -116,6 +117,12 @@ class Shop:
     def reprice(self, item: str) -> None:
         self.prices[item] += 1
 
+    def visit(self, user: int) -> None:
+        self.table[user]["visits"] += 1
+
+    def visits(self, user: int, page: str) -> Any:
+        return self.table[user][page]
+
     def train(self) -> None:
         self.weights += 1
 
@@ -189,3 +196,16 @@ def test_query_may_change_what_the_digest_hook_omits() -> None:
             return self.prices
 
     assert ask(ObjectMachine(Declared), "look", "count", "tea") == 1
+
+
+@pytest.mark.parametrize(("kind", "users"), [(dict, 20_000), (DiskDict, 1)])
+def test_write_inside_one_row_is_refused_and_a_lookup_is_not(kind: type, users: int) -> None:
+    def fill(self: Shop) -> None:
+        self.table = kind((user, defaultdict(int)) for user in range(users))
+
+    machine = shop(0)
+    run(machine, "do", fill)
+    assert ask(machine, "look", "visits", users - 1, "home") == 0
+    with pytest.raises(BadCall, match="changes the object"):
+        ask(machine, "look", "visit", users - 1)
+    assert machine.instance.obj.table[users - 1] == {}

@@ -6,6 +6,7 @@ import copy
 import pickle
 import random
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -211,11 +212,9 @@ def check_history(seed: int, new_engine: Callable[[], Any]) -> None:
                 run(machine, "later", program)
                 machine.apply(pack_calls([machine.timer_calls.encode(max(machine.services.timers.pending_calls))]))
         elif event == 1:  # replacing an item of a list is a mutation for the query guard, not for the rows
-            ask(
-                restarting,
-                "in_query",
-                [each for each in program if each[0] not in ("replace", "copy", "copy, then change")],
-            )
+            operations = [each for each in program if each[0] not in ("replace", "copy", "copy, then change")]
+            with suppress(rayraft.BadCall):  # for a change in place
+                ask(restarting, "in_query", operations)
         elif event == 2:
             restarting = restarted(restarting, Interpreter)
         for machine in (restarting, steady):

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from rayraft.errors import ClassNotLoadable, StateDiverged
+from rayraft.errors import BadCall, ClassNotLoadable, StateDiverged
 from rayraft.machine.api.decorators import command, query
 from rayraft.machine.checks import determinism
 from rayraft.machine.code.classes import pack_class
@@ -157,7 +157,8 @@ def test_identities_survive_snapshots_and_rollbacks(cls: type) -> None:
     assert run(machine, "check") == 1
     with pytest.raises(KeyError):
         run(machine, "fail")
-    ask(machine, "mutate")
+    with pytest.raises(BadCall, match="changes the object"):
+        ask(machine, "mutate")
     assert run(machine, "check") == 2
 
 
