@@ -140,7 +140,7 @@ class CacheTrial:
 
     def _run_with_other_keys(self) -> bytes:
         """Run the query as if another call had added the entries. This exposes ``ids[name] = len(ids)``."""
-        other_keys = []
+        other_keys: list[Write] = []
         for write in self._writes:
             write.assign(write.old)
             if write.old is ABSENT:

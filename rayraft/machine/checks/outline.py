@@ -99,7 +99,8 @@ def _drop_last(container: Any) -> None:
 def _items_of(container: Any, size: int) -> Iterator[Any]:
     if isinstance(container, dict):
         return chain(islice(container, size), islice(dict.values(container), size))
-    return iter(container)
+    items: Iterator[Any] = iter(container)
+    return items
 
 
 class Outline:
