@@ -57,6 +57,7 @@ nav:
       - reference/earlier-releases.md
       - Objects:
           - reference/objects/class-reference.md
+          - reference/objects/clocks-and-randomness.md
           - reference/objects/call-reference.md
           - reference/objects/durable-reference.md
           - reference/objects/class-upgrade-reference.md

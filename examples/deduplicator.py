@@ -6,6 +6,7 @@ Run it with `python examples/deduplicator.py`.
 import hashlib
 import tempfile
 import threading
+import uuid
 
 import ray
 from ray.util import ActorPool
@@ -24,7 +25,7 @@ class Deduplicator:
         with self.ids_lock:
             is_new = fingerprint not in self.ids
             if is_new:
-                self.ids[fingerprint] = rayraft.uuid4()
+                self.ids[fingerprint] = uuid.uuid4()
             return self.ids[fingerprint], is_new
 
     @rayraft.query

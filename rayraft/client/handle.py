@@ -40,6 +40,7 @@ from rayraft.client.redirect import HandleSettings, reject_call, splittable
 from rayraft.client.results import Packet, Result
 from rayraft.client.trace import CommandTrace, Trace, TraceCallback, trace_callback
 from rayraft.errors import BadCall, BadConfiguration
+from rayraft.machine.ambient.submissions import refuse_call_to_group
 from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.api.guards import WAITING_METHODS_KEY
 from rayraft.machine.calls import KEY_PROBE, encode_call, encode_fenced
@@ -733,6 +734,8 @@ class WaitingMethod(Method):
 
 def start_waiting_call(locate: Callable[..., Method], args: tuple[Any, ...], kwargs: dict[str, Any]) -> WaitingResult:
     """Call a waiting method. ``locate(args, kwargs)`` returns it for the group that currently owns the call's key."""
+
+    refuse_call_to_group()
 
     def locate_settings() -> HandleSettings:
         return locate(args, kwargs)._settings

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from rayraft.errors import BadCall, ClassNotLoadable
+from rayraft.machine.ambient.sources import redirect_sources
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.api.decorators import marked_methods, method_route
 from rayraft.machine.api.guards import method_guards
@@ -17,7 +18,6 @@ from rayraft.machine.calls import (
     Call,
     load_call,
 )
-from rayraft.machine.checks.background_work import background_work, background_work_warnings
 from rayraft.machine.code.class_state import ClassState
 from rayraft.machine.code.classes import (
     LoadedClass,
@@ -30,6 +30,7 @@ from rayraft.machine.code.purpose import Purpose
 from rayraft.machine.disk.disk_dict import has_disk_dict_in_memory
 from rayraft.machine.disk.rows import RowStore, current_rows
 from rayraft.machine.disk.tables import loading_state
+from rayraft.machine.pickling.locks import TIMER_ADVICE
 from rayraft.machine.pickling.recursion import (
     dump_object,
 )
@@ -65,7 +66,6 @@ class Instance:
         self.services = Services(self.rows)
         self.is_blank = True
         self.obj: Any = None
-        self.constructor_warnings: list[str] = []
         self._initial_rows: list[bytes] | None = None
         self._class_state_by_class: dict[type, ClassState] = {}
         self._set_class(initial_class, NOT_UPGRADED)
@@ -87,7 +87,9 @@ class Instance:
         self.marks = marked_methods(cls)
         self.routes = {name: route for name, mark in self.marks.items() if (route := method_route(mark)) is not None}
         self.guards = method_guards(cls, self.marks)
-        self.is_built_in = cls.__module__.startswith("rayraft.")
+        self.is_built_in = _is_built_in(cls)
+        if not self.is_built_in:
+            redirect_sources()
         self.class_state = self._class_state_by_class.setdefault(cls, ClassState(cls, empty=self.is_built_in))
         overlay = loaded.names.overlay  # without one, the modules are those of a test, not of a node
         self.global_state = GlobalState(cls, overlay, empty=self.is_built_in or overlay is None)
@@ -96,6 +98,8 @@ class Instance:
     def load_packed_class(self, packed: bytes) -> LoadedClass:
         with current_rows(None):  # a DiskDict in a global variable or a default is not part of the state
             loaded = load_class(packed, self.initial_class.cls)
+        if not _is_built_in(loaded.cls):
+            redirect_sources()  # its migration runs before it becomes the current class
         is_initial = loaded.cls is self.initial_class.cls and not loaded.names.successors
         return replace(self.initial_class, values=loaded.values) if is_initial else loaded
 
@@ -122,10 +126,9 @@ class Instance:
         if not self.is_blank:
             return
         self.rows.kept.enable(not self.is_built_in)
-        with APPLY_CONTEXT.during_init(), self.rows.writable():
-            before = background_work()
+        tracking = nullcontext() if self.is_built_in else self.services.generators.tracking()
+        with APPLY_CONTEXT.during_init(), self.rows.writable(), tracking:
             self.obj = self.constructor()
-            self.constructor_warnings = [] if self.is_built_in else background_work_warnings(self.cls, before)
             self._move_disk_dicts_to_disk()
         self._initial_rows, self.is_blank = initial_row_digests(self.obj), False
         self._on_new_object()
@@ -200,6 +203,15 @@ class Instance:
         assert self.is_blank or self.obj is not None, "1: there is an object"
         assert self.class_state is self._class_state_by_class[self.cls], "2: the class state is the current class's"
         assert self.routes.keys() <= self.marks.keys(), "2: only marked methods have routes"
+
+
+def _is_built_in(cls: type) -> bool:
+    return cls.__module__.startswith("rayraft.")
+
+
+def describe_constructor_error(error: Exception) -> str:
+    text = f"{type(error).__name__}: {error}"
+    return f"{text.rstrip('.')}. {TIMER_ADVICE}" if isinstance(error, RuntimeError) and "event loop" in text else text
 
 
 def rejection_reason(error: BaseException) -> str:

@@ -200,7 +200,7 @@ class ReplicatedMachine:
         APPLY_CONTEXT.time = self.sessions.time
         APPLY_CONTEXT.bootstrap_time = batch.founded
         APPLY_CONTEXT.index = entry.index
-        APPLY_CONTEXT.uuid_count = 0
+        APPLY_CONTEXT.draw_count = 0
         APPLY_CONTEXT.seed = batch.seed
         APPLY_CONTEXT.wall_time = batch.wall_time
         APPLY_CONTEXT.leader_validated_calls = batch.opened
@@ -229,7 +229,12 @@ class ReplicatedMachine:
         set_recursion_headroom()  # so that a recursive command overflows at the same depth on every node
         # `map` adds no frame below the commands, whose stack depth must be the same in every version.
         positions = count()
-        replies = list(map(self._apply_request, repeat(entry.index), positions, requests))
+        lazy_replies = map(self._apply_request, repeat(entry.index), positions, requests)
+        if self.machine.has_user_class or batch.seed:  # an upgrade of a built-in class may run a user's migration
+            with APPLY_CONTEXT.during_users_entry(self.services):
+                replies = list(lazy_replies)
+        else:
+            replies = list(lazy_replies)
         if self._read_environment is not None and self.machine.has_user_class:  # the entry upgraded a built-in class
             self._start_recording()
         return replies

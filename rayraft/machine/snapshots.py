@@ -76,7 +76,6 @@ class Snapshots:
                 losses = with_deep_stack(lambda: dump(object_state(instance.obj), sink, [instance.obj]))
             self.losses.warn(losses, instance.obj)
             self.losses.warn_about_omissions(instance.obj)
-            self.losses.log_once(instance.constructor_warnings)
         except Exception as error:
             raise BadConfiguration(explain_pickle_error(instance.obj, error)) from error
 

@@ -17,7 +17,7 @@ from rayraft.raft.raft import Raft
 from rayraft.raft.types import EntryKind, NodeId
 from rayraft.replica.faults.health import StateHealth
 
-SEED_BYTES = 16
+SEED_BYTES = 32  # as many as a token from `secrets` has
 _UNKNOWN = 0  # in place of a log time
 
 
@@ -115,8 +115,9 @@ class LogTime:
             self._recheck_rules_at = now + self._raft.config.heartbeat_interval
 
         # The other inputs are logged only where they are used. The wall-clock time is backdated to ``now``.
+        may_run_user_code = has_user_class or machine.upgrade_proposed  # the new class may have a migration
         wall_time = 0
-        if has_user_class or machine.archive.attachment is not None:
+        if may_run_user_code or machine.archive.attachment is not None:
             wall_seconds = self._wall_clock()
             seconds_since_now = self._clock() - now
             wall_time = int((wall_seconds - seconds_since_now) * 1000)
@@ -124,7 +125,7 @@ class LogTime:
         if machine.services.shard.is_resharding and rules < RESHARD_RULES:
             reload_triggers = machine.reload_triggers()
         seed = b""
-        if has_user_class:
+        if may_run_user_code:
             seed = os.urandom(SEED_BYTES)
 
         return CommandBatch(

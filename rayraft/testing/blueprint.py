@@ -9,13 +9,13 @@ from typing import Any
 from weakref import WeakSet
 
 from rayraft.errors import BadConfiguration, CommandFailed, RayraftError, StateDiverged
+from rayraft.machine.ambient.submissions import refuse_ray_work
 from rayraft.machine.api.context import APPLY_CONTEXT
-from rayraft.machine.checks.background_work import describe_constructor_error
 from rayraft.machine.checks.determinism import Evidence, find_first_divergence, snapshot_of
-from rayraft.machine.checks.lint import determinism_warning, warn_of_ray_work_and_sleeps
 from rayraft.machine.code.class_state import ClassState, class_state_warning
 from rayraft.machine.code.global_state import GlobalState
 from rayraft.machine.code.initial_arguments import PlainArguments, changed_parameters, plain_arguments
+from rayraft.machine.instance import describe_constructor_error
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.by_value import pickle_with_visitor
@@ -25,6 +25,7 @@ from rayraft.machine.wire.requests import LATEST_RULES
 from rayraft.raft.types import Entry
 from rayraft.ray.admin.notices import warn_once
 from rayraft.ray.constructor_arguments import changed_arguments_error
+from rayraft.ray.private import call_before_submissions
 from rayraft.ray.startup.options import pickle_initial_class
 
 DIVERGENCE_SEARCH_TIMEOUT_SECONDS = 30.0  # time limit for identifying a nondeterministic command
@@ -46,6 +47,8 @@ class Blueprint:
             self._plain_arguments = plain_arguments(cls, args, kwargs)
         self._global_state = GlobalState(cls, None, empty=True)  # until the constructor has run
         pickle_with_visitor((cls, args, kwargs), self._remember_class)
+        if not self.is_builtin:
+            call_before_submissions(refuse_ray_work)
 
     def _remember_class(self, value: Any) -> None:
         """Remember a class that is pickled by value, since unpickling it would overwrite the original's methods."""
@@ -60,8 +63,7 @@ class Blueprint:
         """Log the warnings that `rayraft.start` would log for the class. This parses source, so it runs only once."""
         if not self.is_builtin and self.cls not in _linted_classes:
             _linted_classes.add(self.cls)
-            warn_of_ray_work_and_sleeps(self.cls)
-            for warning in filter(None, (class_state_warning(self.cls), determinism_warning(self.cls))):
+            if warning := class_state_warning(self.cls):
                 warn_once(warning, warning)
 
     def check_arguments(self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
@@ -124,7 +126,7 @@ class Blueprint:
         cause = difference or "a command depends on something that has since changed, or a query modified the object"
         raise StateDiverged(
             f"replaying the log of {self.cls.__name__} produces a different state, so its replicas would diverge: "
-            f"{cause}. Use rayraft.wall_time() and rayraft.uuid4(), and pass other such values as arguments. If the "
+            f"{cause}. Pass values from outside the object as arguments, and iterate over sets in sorted order. If the "
             "test changes something that commands depend on, for example with mock.patch, start the "
             "object with verify=False"
         )

@@ -14,7 +14,6 @@ import ray
 from tests.macos.site.sitecustomize import LINUX_ONLY
 from tests.macos.support import ROOT, without_linux
 
-ONLY_NAMES = {"impure_calls.py"}  # a table of the functions that commands must not call
 UNIT_TESTS = (
     "tests/links/test_hub.py",
     "tests/links/test_link.py",
@@ -47,7 +46,7 @@ def test_every_file_using_a_linux_only_call_has_a_platform_guard() -> None:
     unchecked = {}
     for file in (ROOT / "rayraft").rglob("*.py"):
         text = file.read_text()
-        for found in call.finditer(text) if "chaos" not in file.parts and file.name not in ONLY_NAMES else ():
+        for found in call.finditer(text) if "chaos" not in file.parts else ():
             module = found[0].partition(".")[0]
             if not re.search(rf"hasattr\({module}, |sys\.platform|suppress\(.*AttributeError", text):
                 unchecked[file.name] = found[0]

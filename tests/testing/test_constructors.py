@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import threading
 from contextlib import closing
 from typing import Any
 
@@ -12,17 +11,6 @@ import pytest
 import rayraft
 from rayraft.testing import Sandbox
 from tests.machine.support import Journal
-
-STOP = threading.Event()
-
-
-class Trimmed(Journal):
-    def __init__(self, joins: bool) -> None:
-        super().__init__()
-        thread = threading.Thread(target=int if joins else STOP.wait, name="trim-7", daemon=True)
-        thread.start()
-        if joins:
-            thread.join()
 
 
 class WithTask(Journal):
@@ -34,18 +22,6 @@ class WithTask(Journal):
 class Configured(Journal):
     def __init__(self, notes: Any, config: Any = None, rate: float = 0.1) -> None:
         self.notes = notes
-
-
-def test_only_a_thread_that_is_left_running_causes_one_warning(caplog: pytest.LogCaptureFixture) -> None:
-    STOP.clear()
-    with Sandbox() as sandbox:
-        sandbox.start(Trimmed, name="joined", args=(True,))
-        sandbox.start(Trimmed, args=(False,))
-        sandbox.restart()
-    STOP.set()
-    [warning] = caplog.messages
-    assert "left a thread named 'trim' running" in warning
-    assert "rayraft.after" in warning
 
 
 def test_task_in_the_constructor_points_to_timers() -> None:

@@ -11,7 +11,6 @@ import pytest
 
 import rayraft
 from rayraft.machine.calls import encode_call
-from rayraft.machine.checks.lint import determinism_warning
 from rayraft.machine.wire.requests import CommandBatch, encode_batch, encode_timer_request
 from rayraft.raft.types import Entry, EntryKind
 from rayraft.testing import Sandbox
@@ -89,5 +88,4 @@ def test_outside_a_group_they_are_the_standard_functions(monkeypatch: pytest.Mon
 
 @pytest.mark.long
 def test_determinism_checks_accept_them() -> None:
-    assert not determinism_warning(Visits)
     rayraft.check_determinism(Visits, [("add", ()), ("add", (0,)), ("add", ()), ("all", ())])

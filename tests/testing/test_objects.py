@@ -117,17 +117,6 @@ def test_sandbox_detects_a_nondeterministic_command_on_restart_or_close(
         check(sandbox)
 
 
-def test_sandbox_start_logs_determinism_warnings(caplog: pytest.LogCaptureFixture) -> None:
-    class Lottery:
-        @rayraft.command
-        def draw(self) -> None:
-            self.winner = random.random()
-
-    with Sandbox() as sandbox:
-        sandbox.start(Lottery)
-    assert "Lottery" in caplog.text
-
-
 def test_sandbox_replay_verification_can_be_disabled(sandbox: Sandbox) -> None:
     sandbox.start(Notes, verify=False).add_from_outside()
     sandbox.restart()

@@ -35,6 +35,8 @@ from rayraft.client.requests.thread import ClientThread
 from rayraft.client.results import Packet, Reply, Result
 from rayraft.client.trace import CommandTrace
 from rayraft.errors import BadCall, CommandTimeout
+from rayraft.machine.ambient.submissions import refuse_call_to_group
+from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.calls import decode_calls
 from rayraft.machine.pickling.portable import THIS_PYTHON
 from rayraft.machine.wire.requests import (
@@ -145,6 +147,8 @@ class Pipeline(ABC):
 
         This runs for every call, so its three steps are not separate functions.
         """
+        if APPLY_CONTEXT.entry_services is not None:
+            refuse_call_to_group()
         if not self.process.flag[0]:  # in a forked child
             return self._replacement(timeout_s, owner).send(call, timeout_s, reads, owner, waits=waits, tracing=tracing)
         size = len(call)
@@ -233,6 +237,8 @@ class Pipeline(ABC):
 
     def batch(self, packet: Packet, timeout_s: float, owner: CallOwner | None = None) -> None:
         """Send a packet of commands as one request. The caller must block on it immediately."""
+        if APPLY_CONTEXT.entry_services is not None:
+            refuse_call_to_group()
         if not self.process.flag[0]:  # in a forked child
             self._replacement(timeout_s, owner).batch(packet, timeout_s, owner)
             return
@@ -303,6 +309,8 @@ class Pipeline(ABC):
 
         Such a caller sleeps between calls, so its code runs with cold CPU caches and every step counts.
         """
+        if APPLY_CONTEXT.entry_services is not None:
+            refuse_call_to_group()
         # The general path handles concurrent calls, a forked child, and a call from inside the client.
         if self.backlog.calls or not self.process.flag[0] or self.lock._is_owned():  # type: ignore[attr-defined]
             return self.send(call, timeout_s, reads, owner, waits=True).result()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import inspect
 import threading
 import time
@@ -55,7 +54,7 @@ def now() -> float:
 
 
 def wall_time() -> float:
-    """Return the Unix time in seconds, like `time.time`. In a command it is the same on every node and on every replay.
+    """Return the Unix time in seconds, like `time.time`, except that it stands still during a command.
 
     A command, its guard and a timer see the leader's clock, in whole milliseconds, from when the log entry was created.
     Like any wall clock it can jump back, so measure durations with `now`. In a query, in ``__init__`` and outside a
@@ -78,19 +77,10 @@ def using_wall_clock(clock: Callable[[], float]) -> Iterator[None]:
 
 
 def uuid4() -> uuid.UUID:
-    """Return a random UUID, like `uuid.uuid4`. In a command it is the same on every node and on every replay.
-
-    Each call returns a new one, derived from random bytes that the leader puts in the log entry. In a query, in
-    ``__init__`` and outside a group, this returns `uuid.uuid4()`, so it also works as a ``default_factory``.
-    """
-    context = APPLY_CONTEXT
-    if (services := context.services) is None or not context.is_in_command():
+    """Return a random UUID, like `uuid.uuid4`. In a command, both are the same on every node and on every replay."""
+    if APPLY_CONTEXT.services is None or not APPLY_CONTEXT.is_in_command():
         return uuid.uuid4()
-    context.uuid_count += 1
-    # Replays depend on this formula. The entry that upgrades a built-in class has no seed.
-    seed = context.seed or f"{context.bootstrap_time} {context.time} {services.shard.number}".encode()
-    data = b"%d %d %b" % (context.index, context.uuid_count, seed)
-    return uuid.UUID(bytes=hashlib.blake2b(data, digest_size=16).digest(), version=4)
+    return uuid.UUID(bytes=APPLY_CONTEXT.draw_bytes(16), version=4)  # also in entries before `AMBIENT_RULES`
 
 
 def after(seconds: Duration, method: Callable[..., Any], *args: Any, **kwargs: Any) -> int:

@@ -8,6 +8,7 @@ from copy import copy
 from typing import Any, NamedTuple
 
 from rayraft.errors import StaleFence
+from rayraft.machine.ambient.entry_clock import EntryClock
 from rayraft.machine.api.change_feed import ChangeFeed
 from rayraft.machine.api.timers import Timers, WithTimers
 from rayraft.machine.disk.rows import RowStore
@@ -38,6 +39,7 @@ class Services:
 
     __slots__ = (
         "_last_token",
+        "clock",
         "feed",
         "fences",
         "generators",
@@ -56,6 +58,7 @@ class Services:
         self.feed = ChangeFeed()
         self._last_token = 0
         self.shard = Shard()
+        self.clock = EntryClock()
         self.generators = GlobalGenerators()
         self.fences: dict[str, int] = {}  # name -> newest token, least recently used first
         self.idempotency_keys = IdempotencyKeys()
@@ -124,6 +127,7 @@ class Services:
             "fences": self.fences,
             "keys": self.idempotency_keys.dump(),
             "shard": self.shard.to_snapshot(),
+            "clock": self.clock.saved(),
             "generators": self.generators.saved(),
         }
         used: dict[str, Any] = {name: value for name, value in parts.items() if value}
@@ -141,6 +145,7 @@ class Services:
         self._last_token = used.get("token", 0)
         self.fences = dict(used.get("fences", {}))
         self.idempotency_keys = IdempotencyKeys(used.get("keys", b""))
+        self.clock = EntryClock(*used.get("clock", ()))
         self.generators.restore(used.get("generators", {}))
         self.initial_rows = used.get("initial_rows")
         self.shard = Shard(used.get("shard", {}))

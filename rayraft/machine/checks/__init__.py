@@ -1,1 +1,1 @@
-"""Checks of a user's class: nondeterministic commands, queries that write, and changed packages."""
+"""Checks of a user's class: replays that differ, queries that write, and changed packages."""

@@ -1,8 +1,8 @@
 """Find a nondeterministic command by replaying the same calls in two fresh processes and comparing states.
 
-The processes differ in what a command must not depend on: the hash seed (and so set order), the clock, random numbers,
-object addresses and the process ID. Inputs that are the same in both go undetected: files, the network, environment
-variables, and values that a global variable retains from earlier calls.
+The processes differ in what a command must not depend on: the hash seed (and so set order), object addresses, the
+process ID, and the clock and random numbers that a module reads when it is imported. Inputs that are the same in both
+go undetected: files, the network, environment variables, and values that a global variable retains from earlier calls.
 """
 
 from __future__ import annotations
@@ -215,17 +215,20 @@ def check_determinism(
     entries = [_log_entry_for_call(number, command) for number, command in commands.items()]
     founding = pickle_with_visitor((machine, tuple(args), kwargs or {}))
     difference = find_first_divergence(founding, Evidence(b"", entries))
-    if difference is not None and not difference.step:  # a group constructs once, so start both from the same state
+    if difference is not None:
         class_state = ClassState(machine)
-        initial = snapshot_of(ReplicatedMachine(ObjectMachine(machine, args, kwargs)))
+        constructed = ObjectMachine(machine, args, kwargs)
+        initial = snapshot_of(ReplicatedMachine(constructed))
         class_state.restore_attributes({})
-        difference = find_first_divergence(founding, Evidence(initial, entries))
+        # A group constructs once, so start both from the same state if the constructor may be the cause.
+        if not difference.step or constructed.services.generators.saved():
+            difference = find_first_divergence(founding, Evidence(initial, entries))
     if difference is not None:
         raise StateDiverged(
             f"call {difference.index} of {len(planned)}, {difference.call}, is not deterministic: two processes that "
             "made the same calls have different states after it. It must depend only on the state and its arguments. "
-            "Use rayraft.wall_time() and rayraft.uuid4(), pass other such values as arguments, and iterate over sets "
-            "in sorted order"
+            "Iterate over sets in sorted order, do not use id() or hash(), and pass values from outside the object as "
+            "arguments"
         )
     class_state, limit = ClassState(machine), sys.getrecursionlimit()
     try:
@@ -266,11 +269,12 @@ def _log_entry_for_call(number: int, command: bytes) -> Entry:
 def _apply_command(machine: ObjectMachine, number: int, command: bytes) -> bytes:
     """Apply one command the way a node would apply its log entry, and return the encoded result."""
     APPLY_CONTEXT.time, APPLY_CONTEXT.bootstrap_time, APPLY_CONTEXT.leader_validated_calls = number * 1000, 0, False
-    APPLY_CONTEXT.rules, APPLY_CONTEXT.index, APPLY_CONTEXT.uuid_count = LATEST_RULES, number, 0
+    APPLY_CONTEXT.rules, APPLY_CONTEXT.index, APPLY_CONTEXT.draw_count = LATEST_RULES, number, 0
     APPLY_CONTEXT.seed, APPLY_CONTEXT.wall_time = b"", 0
     set_recursion_headroom()
     try:
-        return machine.apply(pack_calls([command]))
+        with APPLY_CONTEXT.during_users_entry(machine.services):
+            return machine.apply(pack_calls([command]))
     except RollbackFailed as error:
         raise ClassNotLoadable(
             f"{describe_command(command)} cannot be rolled back, because the state cannot be unpickled "

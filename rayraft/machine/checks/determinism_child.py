@@ -1,6 +1,6 @@
 """The child process that replays the log for `rayraft.machine.checks.determinism`.
 
-Two of them run. The second has a different clock, random seed and memory layout.
+Two of them run. The second has a different random seed and memory layout.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ import os
 import pickle
 import random
 import sys
-import time
 from contextlib import suppress
 from typing import Any
 
@@ -21,8 +20,6 @@ from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.pickling.state import RollbackFailed
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.wire.requests import pack_calls, unpack_calls
-
-_CLOCK_SHIFT_SECONDS = 1_000_003.7  # how far the second process's clock is ahead
 
 
 class StateRecordingMachine(ObjectMachine):
@@ -78,11 +75,8 @@ def replay(work: ReplayWork, *, reseed: bool) -> list[ReplayedState]:
     return stepping.recorded_states
 
 
-def shift_clock_and_addresses() -> None:
-    """Shift this process's clock and memory addresses. Call this before loading any user code."""
-    clock, clock_ns = time.time, time.time_ns
-    time.time = lambda: clock() + _CLOCK_SHIFT_SECONDS
-    time.time_ns = lambda: clock_ns() + int(_CLOCK_SHIFT_SECONDS * 1e9)
+def shift_addresses() -> None:
+    """Shift this process's memory addresses. Call this before loading any user code."""
     sys.modules["rayraft.machine.checks.determinism_child.padding"] = [bytearray(100) for _ in range(1000)]  # type: ignore[assignment]
 
 
@@ -93,7 +87,7 @@ if __name__ == "__main__":
         os.dup2(2, 1)  # keep output from commands out of the result
         is_second = sys.argv[1] == "1"
         if is_second:
-            shift_clock_and_addresses()
+            shift_addresses()
         work: ReplayWork = pickle.load(sys.stdin.buffer)
         sys.path[:] = work.path
         pickle.dump(replay(work, reseed=is_second), answer)

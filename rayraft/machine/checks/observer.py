@@ -1,8 +1,7 @@
-"""Observe a user's commands as they run: what they do to the state, and whether they submit Ray work."""
+"""Observe a user's commands as they run: what they do to the state."""
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
@@ -31,27 +30,6 @@ class Sample(NamedTuple):
     after: dict[str, bytes | None]
 
 
-class _Running(threading.local):
-    observer: CommandObserver | None = None
-
-
-_running = _Running()
-
-
-def on_ray_submission() -> None:
-    """Record that this thread submits a Ray task or creates an actor."""
-    if _running.observer is not None:
-        _running.observer.warn_of_ray_work()
-
-
-def ray_work_warning(command: str) -> str:
-    return (
-        f"{command} submits Ray work with .remote(). Every replica runs the command, and runs it again when it replays "
-        "its log, so the work is repeated. Return what is to be done and submit it in the caller, or store it in the "
-        "object for a worker to take with another command"
-    )
-
-
 class CommandObserver:
     """Samples the state around some calls, and holds the ``warnings`` that replies carry. None of this is replicated.
 
@@ -67,7 +45,6 @@ class CommandObserver:
         self.warnings: dict[str, str] = {}  # by subject; a class upgrade clears them
         self.upgraded_at: Position = (0, 0)  # earlier samples are of another class
         self._version = self._term = self._index = self._number = 0
-        self._command = ""
         self._paid_until = 0.0  # when the time spent on samples is within `MAX_TIME_SHARE` again
         self._start_over()
 
@@ -87,20 +64,16 @@ class CommandObserver:
     def watch(self, calls: Iterable[Any]) -> Iterator[Any]:
         """Yield the decoded ``calls``. The caller runs each one before it takes the next."""
         counts, preceding, marks = self._counts, self._preceding, self._instance.marks
-        _running.observer = self
-        try:
-            for call in calls:
-                is_plain = type(call) is list and call and type(call[0]) is str and call[0] in marks
-                name = self._command = call[0] if is_plain else self._method_of(call)
-                count = counts[name] = counts.get(name, 0) + 1
-                self._number += 1
-                if (count > FIRST_CALLS and count & (count - 1)) or not name:
-                    yield call
-                    preceding.add(name)
-                else:
-                    yield from self._sample(call, name)
-        finally:
-            _running.observer = None
+        for call in calls:
+            is_plain = type(call) is list and call and type(call[0]) is str and call[0] in marks
+            name = call[0] if is_plain else self._method_of(call)
+            count = counts[name] = counts.get(name, 0) + 1
+            self._number += 1
+            if (count > FIRST_CALLS and count & (count - 1)) or not name:
+                yield call
+                preceding.add(name)
+            else:
+                yield from self._sample(call, name)
         if self._version != self._instance.last_upgrade.version:
             self._start_over()
 
@@ -142,8 +115,3 @@ class CommandObserver:
         finally:
             APPLY_CONTEXT.services, rows.is_writable = context
             self._paid_until = max(self._paid_until, began) + (time.monotonic() - began) / MAX_TIME_SHARE
-
-    def warn_of_ray_work(self) -> None:
-        if self._command and APPLY_CONTEXT.services is not None:
-            command = f"{self._instance.cls.__name__}.{self._command}"
-            self.warnings[command] = ray_work_warning(command)

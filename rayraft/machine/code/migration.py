@@ -18,6 +18,7 @@ from types import FunctionType
 from typing import Any, NamedTuple
 
 from rayraft.errors import UpgradeFailed
+from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.code.canonical import qualified_class_name
 from rayraft.machine.code.classes import LoadedClass, not_loadable_error
@@ -153,7 +154,8 @@ def _constructor_attributes(loaded: LoadedClass, founding: bytes, old: Any) -> t
     """Return the attributes of a new instance, and the names of those that survive a snapshot."""
     try:
         _, args, kwargs = loads(founding, loaded.names)
-        made = loaded.cls(*args, **kwargs)
+        with APPLY_CONTEXT.constructing():
+            made = loaded.cls(*args, **kwargs)
         attributes = attributes_of(made)
         return attributes, {*attributes_of(object_from_state(loaded.cls, object_state(made))), *added_attributes(made)}
     except Exception:  # the constructor's signature has changed, so inspect its code instead

@@ -41,6 +41,7 @@ KEPT_VALUE_RULES = 5  # a change through a kept reference to a `DiskDict` value 
 RESHARD_RULES = 5  # a move reloads every object that has state hooks
 ISOLATION_RULES = 5  # a shard refuses and reverts a command that uses a `by_key` row of another key
 GLOBAL_RULES = 5  # an upgrade keeps the globals that commands have changed
+AMBIENT_RULES = 5  # clocks and random sources answer from the entry, and a command cannot submit Ray work
 LATEST_RULES = 5
 RequestKey: TypeAlias = tuple[int, int]  # (session, number)
 
@@ -235,7 +236,7 @@ class CommandBatch(msgspec.Struct, frozen=True, array_like=True):
     ``opened`` means that the leader unpickled every call before logging it, so a node that fails to do so is missing a
     dependency. ``limits_iteration`` means that a loop over a `DiskDict` has a step limit, which must not change how
     older entries replay. ``wall_time`` is the leader's Unix time in milliseconds, if the group has an archive or a
-    user's class. For the latter, ``seed`` holds random bytes for `rayraft.uuid4`.
+    user's class. For the latter, ``seed`` holds the random bytes from which commands get theirs.
     ``rules`` is the version of the rules that the commands run under, at most `LATEST_RULES`.
     ``execution`` is for `rayraft.replica.faults.replay_check`. ``reload_triggers`` is set during a reshard,
     before `RESHARD_RULES`.

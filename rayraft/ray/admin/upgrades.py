@@ -13,7 +13,6 @@ from ray.exceptions import RayActorError
 from rayraft.errors import ClassNotLoadable, NoQuorum, RayraftError, UpgradeFailed
 from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.calls import encode_call
-from rayraft.machine.checks.lint import determinism_warning, warn_of_ray_work_and_sleeps
 from rayraft.machine.code.canonical import qualified_class_name
 from rayraft.machine.code.classes import (
     attach_sources,
@@ -33,7 +32,6 @@ from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.admin.actors import error_message, errors_by_node, format_node_reasons, gather, result_of
 from rayraft.ray.admin.deadlines import independent_deadline, seconds_left
 from rayraft.ray.admin.group import GroupActors, new_client
-from rayraft.ray.admin.notices import warn_once
 from rayraft.ray.discovery.names import is_shard, shard_number_of
 from rayraft.ray.reports import received_reports
 from rayraft.ray.spec import NodeReport
@@ -161,9 +159,6 @@ def built_in_class_of(reports: Sequence[NodeReport]) -> type | None:
 
 def check_class(cls: type) -> None:
     marked_methods(cls)
-    warn_of_ray_work_and_sleeps(cls)
-    if warning := determinism_warning(cls):
-        warn_once(warning, warning)
 
 
 def commit_upgrade(cluster: GroupActors, replaces: int, packed: bytes) -> int:

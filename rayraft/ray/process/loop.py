@@ -30,9 +30,9 @@ from rayraft.links.frames import NO_NUMBER, Frame, Kind
 from rayraft.links.hub import Connection, Hub
 from rayraft.links.round_trips import decode_round_trips, encode_round_trips
 from rayraft.links.tls import AnySocket
+from rayraft.machine.ambient.submissions import refuse_ray_work
 from rayraft.machine.calls import encode_node_error
 from rayraft.machine.checks.determinism import Evidence
-from rayraft.machine.checks.observer import on_ray_submission
 from rayraft.machine.checks.packages import InstalledPackages, installed_environment
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.user_code import UserCall
@@ -102,8 +102,8 @@ class LeaderChange(NamedTuple):
 
 
 def _prepare_for_user_class() -> InstalledPackages:
-    """Start to observe Ray submissions, and read the packages. Built-in classes need neither."""
-    call_before_submissions(on_ray_submission)
+    """Start to refuse Ray work in commands, and read the packages. Built-in classes need neither."""
+    call_before_submissions(refuse_ray_work)
     return installed_environment()
 
 

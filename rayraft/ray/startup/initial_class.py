@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Collection
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +17,6 @@ import cloudpickle
 
 from rayraft.errors import BadConfiguration, ClassNotLoadable, DiskFailed, RayraftError, StorageError, UpgradeFailed
 from rayraft.machine.api.decorators import marked_methods
-from rayraft.machine.checks.background_work import describe_constructor_error
 from rayraft.machine.code.classes import (
     PYTHON_VERSION,
     attach_sources,
@@ -33,6 +32,7 @@ from rayraft.machine.code.classes import (
 from rayraft.machine.code.fingerprint import Code, PartHashes, code_digest, fingerprint_class, is_same_definition
 from rayraft.machine.code.modules import MAIN_MODULE, legacy_keyvalue_sources, unpack_sources
 from rayraft.machine.disk.rows import CURRENT
+from rayraft.machine.instance import describe_constructor_error
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.pickling.unpickling import ShippedClasses
 from rayraft.storage.files import sync_directory, write_file
@@ -52,8 +52,7 @@ class NodeMachine(ObjectMachine):
         if not self.instance.is_blank:
             return
         try:
-            with nullcontext() if is_built_in(self.cls.__module__) else self.services.generators.tracking():
-                super().construct()
+            super().construct()
         except RayraftError:
             raise
         except Exception as error:

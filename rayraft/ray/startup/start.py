@@ -12,7 +12,6 @@ import msgspec
 from rayraft.archive.options import Archive
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
 from rayraft.errors import WrongArchive
-from rayraft.machine.checks.lint import determinism_warning, warn_of_ray_work_and_sleeps
 from rayraft.machine.code.class_state import class_state_warning
 from rayraft.machine.sharding.routing_table import Table
 from rayraft.ray.admin.cluster import Cluster
@@ -146,10 +145,8 @@ class BackupToRestore(NamedTuple):
 
 def start_object(options: StartOptions, shards: int | None, backup: BackupToRestore | None = None) -> Handle:
     """Implement `start` and `restore` for validated options."""
-    warn_of_ray_work_and_sleeps(options.cls)
-    for warning in (class_state_warning(options.cls), determinism_warning(options.cls)):
-        if warning:
-            warn_once(warning, warning)
+    if warning := class_state_warning(options.cls):
+        warn_once(warning, warning)
     ensure_ray()
     rules = options.spec_template.placement
     if not (rules.allow_colocated or rules.where or rules.machines) and job_owns_ray_cluster():  # it has one machine

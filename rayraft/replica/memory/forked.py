@@ -28,7 +28,6 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
-from rayraft.machine.pickling.global_generators import save_global_generators
 from rayraft.machine.user_code import is_user_code_running
 from rayraft.replica.memory.headroom import headroom
 
@@ -144,7 +143,6 @@ def fork(work: Callable[[], bytes], *, keep: int | None = None, background: bool
     ``background`` if a caller is waiting for the result. Raise OSError if the fork fails.
     """
     _raise_if_user_code_is_running()
-    save_global_generators()
     node = os.getpid()
     pipe, pipe_end = os.pipe()
     try:

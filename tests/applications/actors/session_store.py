@@ -1,6 +1,7 @@
 """Sessions that expire. It has async methods, an asyncio lock, a timer, and Pydantic defaults for IDs and times."""
 
 import asyncio
+import time
 import uuid
 
 import pydantic
@@ -11,8 +12,8 @@ import rayraft
 class Session(pydantic.BaseModel):
     user: str
     ttl_s: float
-    id: uuid.UUID = pydantic.Field(default_factory=rayraft.uuid4)
-    created_at: float = pydantic.Field(default_factory=rayraft.wall_time)
+    id: uuid.UUID = pydantic.Field(default_factory=uuid.uuid4)
+    created_at: float = pydantic.Field(default_factory=time.time)
     last_seen: float = pydantic.Field(default_factory=rayraft.now)
     requests: int = 0
 

@@ -11,7 +11,6 @@ from types import ModuleType
 import pytest
 
 import rayraft
-from rayraft.machine.checks.lint import determinism_warning
 from rayraft.machine.code.fingerprint import fingerprint_class
 from rayraft.machine.code.modules import Source, StoredSourceLoader
 
@@ -49,7 +48,7 @@ def test_original_name_of_a_function_is_hidden_but_resolves_in_source_and_pickle
     assert pickle.loads(f"c{module}\n{original}\n.".encode()) is getattr(rayraft, alias)
 
 
-def test_using_an_api_alias_changes_neither_lint_warnings_nor_the_code_fingerprint(
+def test_using_an_api_alias_does_not_change_the_code_fingerprint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("rayraft.machine.code.former_names.classes_by_former_name", {})
@@ -64,10 +63,8 @@ def test_using_an_api_alias_changes_neither_lint_warnings_nor_the_code_fingerpri
         module = importlib.util.module_from_spec(spec)
         monkeypatch.setitem(sys.modules, "desks", module)
         spec.loader.exec_module(module)
-        results.append((determinism_warning(module.Desk), fingerprint_class(module.Desk, ["desks"], {})))
+        results.append(fingerprint_class(module.Desk, ["desks"], {}))
     assert results[0] == results[1]
-    [fault] = results[1][0].splitlines()[1:]
-    assert "time.time()" in fault
 
 
 def test_stored_source_gets_the_original_names_from_a_star_import() -> None:

@@ -56,7 +56,7 @@ class Gallery:
 
     @rayraft.command
     def clock(self) -> None:
-        self.seen.append(int(time.time()))
+        self.seen.append(time.time())
 
     @rayraft.command
     def today(self) -> None:
@@ -119,6 +119,7 @@ SOURCES = [
 
 @pytest.mark.long
 def test_replay_in_two_processes_exposes_each_source_of_nondeterminism() -> None:
+    """The log has the oldest rules, under which clocks and random sources are among them."""
     calls = [WORDS, *(call for source in SOURCES for call in (source, ("forget", ())))]
     founding, evidence = cloudpickle.dumps((Gallery, (), {})), Evidence(b"", log_of(calls))
     states = determinism._replay_twice(determinism.ReplayWork(sys.path, founding, evidence, (0, len(calls), 1)), 60.0)
@@ -133,8 +134,8 @@ def test_determinism_check_names_the_first_nondeterministic_call() -> None:
     class Local(Gallery):
         pass
 
-    calls: list[Any] = [("count", ()), ("keep", (1,)), ("count", ()), ("dice", (), {"sides": 9}), ("token", ())]
-    with pytest.raises(StateDiverged, match=r"call 4 of 5, dice\(sides=9\)"):
+    calls: list[Any] = [("count", ()), ("dice", ()), ("count", ()), ("hashed", (), {"text": "a"}), ("process", ())]
+    with pytest.raises(StateDiverged, match=r"call 4 of 5, hashed\(text='a'\)"):
         check_determinism(Local, calls)
 
 

@@ -18,7 +18,6 @@ import rayraft
 from rayraft import DiskDict
 from rayraft.errors import BadConfiguration, StateDiverged
 from rayraft.machine.api.context import APPLY_CONTEXT
-from rayraft.machine.checks.lint import determinism_warning
 from rayraft.machine.disk import rows, values
 from rayraft.machine.disk.keys import MAX_KEY_BYTES
 from rayraft.machine.disk.references import Sharing, sharing
@@ -285,7 +284,6 @@ class Tags:
 @pytest.mark.long
 def test_determinism_check_accepts_sets_in_a_disk_dict_unless_their_order_is_used() -> None:
     calls = [("tag", ("a", "abcdefgh")), ("tag", ("a", "ijkl"))]
-    assert determinism_warning(Tags) == ""
     rayraft.check_determinism(Tags, calls)
     with pytest.raises(StateDiverged, match="order"):
         rayraft.check_determinism(Tags, [*calls, ("order", ("a",))])

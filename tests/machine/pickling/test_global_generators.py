@@ -1,61 +1,60 @@
-"""A global generator that the constructor has seeded continues in every process that loads the state."""
+"""A seeded global generator continues from command to command, as in a plain program."""
 
 from __future__ import annotations
 
-import io
-import sys
-import tempfile
+from functools import partial
 from importlib import import_module
 
 import pytest
 
-import rayraft
-from rayraft.ray.startup.initial_class import NodeMachine
-from rayraft.replica.memory.forked import fork
-from tests.support import HANG_TIMEOUT
+from rayraft.machine.wire.requests import AMBIENT_RULES
+from tests.machine.ambient.support import Node
+
+for_each_module = pytest.mark.parametrize(
+    "module", ["random", "numpy.random", pytest.param("torch", marks=pytest.mark.long)]
+)
 
 
-def seed(module: str, number: int) -> None:
-    getattr(import_module(module), "manual_seed" if module == "torch" else "seed")(number)
+def seed(module: str) -> None:
+    getattr(import_module(module), "manual_seed" if module == "torch" else "seed")(7)
 
 
 def draw(module: str) -> float:
-    return float(sys.modules[module].rand(()) if module == "torch" else sys.modules[module].random())
+    return float(import_module(module).rand(()) if module == "torch" else import_module(module).random())
 
 
-class Seeding:
-    def __init__(self, module: str = "") -> None:
-        if module:
-            seed(module, 7)
-
-    @rayraft.command
-    def step(self) -> None: ...
-
-
-def snapshot_in_a_child(machine: NodeMachine) -> io.BytesIO:
-    def save() -> bytes:
-        with open(file.name, "wb") as stream:
-            machine.save(stream)
-        return b""
-
-    with tempfile.NamedTemporaryFile() as file:
-        fork(save, background=False).wait(HANG_TIMEOUT)
-        return io.BytesIO(file.read())
-
-
-@pytest.mark.parametrize("module", ["random", "numpy.random", pytest.param("torch", marks=pytest.mark.long)])
-def test_seeded_generator_continues_after_each_snapshot(module: str) -> None:
+def plain_sequence(module: str) -> list[float]:
     pytest.importorskip(module)
-    machine = NodeMachine(Seeding, (module,))
-    for _ in range(2):
-        draw(module)
-        snapshot, expected = snapshot_in_a_child(machine), draw(module)
-        seed(module, 99)
-        (machine := NodeMachine(Seeding, blank=True)).restore(snapshot)
-        assert draw(module) == expected
+    seed(module)
+    return [draw(module) for _ in range(3)]
 
 
-def test_generator_that_the_constructor_did_not_use_is_left_alone() -> None:
-    snapshot, first = snapshot_in_a_child(NodeMachine(Seeding)), draw("random")
-    NodeMachine(Seeding, blank=True).restore(snapshot)
-    assert draw("random") != first
+@for_each_module
+@pytest.mark.parametrize("rules", [AMBIENT_RULES - 1, AMBIENT_RULES])
+def test_seed_of_the_constructor_lasts_through_snapshots_and_queries(module: str, rules: int) -> None:
+    expected = plain_sequence(module)
+    Node(partial(seed, module))  # an earlier object in the same process
+    node = Node(partial(seed, module))
+    for number in expected:
+        draw(module)  # as a query does
+        assert node.run(partial(draw, module), rules=rules) == number
+        node = node.restored()
+
+
+@for_each_module
+def test_seed_of_a_command_lasts_through_snapshots(module: str) -> None:
+    expected = plain_sequence(module)
+    node = Node()
+    node.run(partial(seed, module))
+    for number in expected:
+        assert node.run(partial(draw, module)) == number
+        node = node.restored()
+
+
+@for_each_module
+def test_generator_without_a_seed_is_not_stored(module: str) -> None:
+    pytest.importorskip(module)
+    node = Node()
+    node.run(partial(draw, module))
+    assert node.restored().run(partial(draw, module), seed=b"other") != node.run(partial(draw, module))
+    assert not node.machine.services.generators.saved()

@@ -17,7 +17,7 @@ class Frontier:
 
     @rayraft.command
     def take(self) -> list[str]:
-        return [*map(set.pop, [self.todo] * 10)]  # hidden from the lint
+        return [*map(set.pop, [self.todo] * 10)]
 
     @rayraft.command
     def dispatch(self) -> None:
@@ -31,9 +31,8 @@ class Frontier:
 
 def test_caller_is_warned_after_one_call_without_links(start_group: Any, caplog: pytest.LogCaptureFixture) -> None:
     frontier = start_group(Frontier, "observed", settings=rayraft.Settings(links=False))
-    assert "Frontier.dispatch" not in caplog.text
-    frontier.dispatch()
-    assert "Frontier.dispatch submits Ray work" in caplog.text
+    with pytest.raises(rayraft.BadCall, match="cannot submit Ray work"):
+        frontier.dispatch()
     frontier.take()
     until(lambda: frontier.size() and "Frontier.take is not deterministic, and made self.todo" in caplog.text)
     frontier.cluster.shutdown()

@@ -1,4 +1,4 @@
-"""Callers are told of nondeterminism and repeated Ray work at a command's first calls."""
+"""Callers are told of nondeterminism at a command's first calls."""
 
 from __future__ import annotations
 
@@ -10,9 +10,8 @@ import pytest
 import ray
 
 import rayraft
-from rayraft.machine.calls import KEYED_CALL_METHOD, decode_results, encode_call, encode_fenced, warn_once
+from rayraft.machine.calls import KEYED_CALL_METHOD, decode_results, encode_call, encode_fenced
 from rayraft.machine.checks import observer
-from rayraft.machine.checks.lint import warn_of_ray_work_and_sleeps
 from rayraft.machine.code.classes import pack_class
 from rayraft.machine.hashing import attributes, digest
 from rayraft.machine.hashing.attributes import MAX_BYTES, MAX_VALUES, AttributeHasher
@@ -48,13 +47,8 @@ class Desk:
     def claim_later(self) -> None:
         rayraft.after(0.01, self.claim)
 
-    @rayraft.command
-    def dispatch(self) -> None:
-        observer.on_ray_submission()
-
     @rayraft.query
     def size(self) -> int:
-        observer.on_ray_submission()
         return len(self.items)
 
 
@@ -124,9 +118,10 @@ def test_first_call_among_others_is_named_and_halts_nothing(culprit: bytes) -> N
 
 def test_sessions_store_replies_without_warnings() -> None:
     group = Observed()
-    assert group.run(call("dispatch"))
+    group.elect().machine.observer.warnings["subject"] = "a warning"
+    assert group.run(call("claim", False)) == ["a warning"]
     answers: list[bytes] = []
-    group.elect().submit(encode_request(group.caller.session, 1, 0, [call("dispatch")]), answers.append)
+    group.elect().submit(encode_request(group.caller.session, 1, 0, [call("claim", False)]), answers.append)
     group.until(lambda: answers)
     assert answers[0][1:] == b"\x91\xc0"
 
@@ -198,8 +193,8 @@ def test_divergence_in_the_status_reaches_callers() -> None:
 
 def test_upgrade_ends_the_warnings() -> None:
     group = Observed()
-    group.run(call("claim"), call("dispatch"))
-    assert len(group.query_warnings()) == 2
+    group.run(call("claim"))
+    assert len(group.query_warnings()) == 1
     assert not group.run(call(UPGRADE_COMMAND, 0, pack_class(NewDesk)))
     group.run(call("add"))
     assert not group.query_warnings()
@@ -228,13 +223,6 @@ def test_hashing_undoes_a_getstate_that_edits_the_object() -> None:
     assert [*vars(obj).items()] == [("connection", "open"), ("count", 0)]
 
 
-def test_ray_work_is_reported_for_commands_only_even_on_one_node() -> None:
-    group = Observed(voters=(1,))
-    group.run(call("add"))
-    assert not group.query_warnings()
-    assert group.run(call("dispatch"), call("add")) == [observer.ray_work_warning("Desk.dispatch")]
-
-
 def test_submissions_call_the_hook_once(monkeypatch: pytest.MonkeyPatch) -> None:
     for owner in (ray.actor.ActorMethod, ray.actor.ActorClass, ray.remote_function.RemoteFunction):
         monkeypatch.setattr(owner, "_remote", lambda *_, **__: "reference")
@@ -244,32 +232,6 @@ def test_submissions_call_the_hook_once(monkeypatch: pytest.MonkeyPatch) -> None
     task: Any = ray.remote(lambda: None)
     assert task.remote() == task.options(num_cpus=0).remote() == "reference"
     assert hook() == 2
-
-
-def test_lint_names_the_commands_that_submit_ray_work(caplog: pytest.LogCaptureFixture) -> None:
-    task = ray.remote(lambda: None)
-
-    class Tracker:
-        def __init__(self, worker: Any, repository: Any) -> None:
-            self.worker, self.repository = worker, repository
-            worker.prepare.remote()
-
-        @rayraft.command
-        def submit(self) -> None:
-            self.worker.run.remote()
-
-        @rayraft.command
-        def launch(self) -> None:
-            task.remote()
-
-        @rayraft.command
-        def origin(self) -> Any:
-            return self.repository.remote("origin")
-
-    warn_once.cache_clear()
-    warn_of_ray_work_and_sleeps(Tracker)
-    warn_once(observer.ray_work_warning("Tracker.submit"))  # as a node's reply does
-    assert sorted(text.split()[0] for text in caplog.messages) == ["Tracker.launch", "Tracker.submit"]
 
 
 def test_keyed_call_is_observed_under_the_name_of_its_command() -> None:

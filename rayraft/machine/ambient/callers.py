@@ -1,0 +1,60 @@
+"""Tell the user's code from the other code that runs on its thread.
+
+Only some nodes log a record, import a module or collect an object during a given command. If such work used the entry's
+clock and random bytes, the values that the command gets next would differ between nodes.
+"""
+
+from __future__ import annotations
+
+import sys
+from types import FrameType
+
+from rayraft.machine.api.apply_context import APPLY_CONTEXT
+from rayraft.machine.wire.requests import AMBIENT_RULES
+
+# Whatever these packages call is incidental to the command.
+_INCIDENTAL_PACKAGES = frozenset({"cloudpickle", "importlib", "logging", "warnings", "weakref"})
+# These wait for timeouts or name things outside the object, so they need the real sources too.
+_PACKAGES_WITH_REAL_SOURCES = _INCIDENTAL_PACKAGES | {
+    "concurrent",
+    "multiprocessing",
+    "queue",
+    "ray",
+    "subprocess",
+    "tempfile",
+    "threading",
+}
+
+
+def is_in_current_command() -> bool:
+    """Return whether this thread runs a user's command that was logged under `AMBIENT_RULES` or later."""
+    context = APPLY_CONTEXT
+    return context.entry_services is not None and context.rules >= AMBIENT_RULES and context.is_in_command()
+
+
+def is_users_reading(frame: FrameType | None) -> bool:
+    """Return whether ``frame`` reads a clock or a random source for the user's method, even through a library."""
+    return _serves_users_method(frame, _PACKAGES_WITH_REAL_SOURCES, "rayraft.")
+
+
+def is_users_submission(frame: FrameType | None) -> bool:
+    """Return whether ``frame`` sends a call for the user's method, which it does through Ray or rayraft's client."""
+    return _serves_users_method(frame, _INCIDENTAL_PACKAGES, "rayraft.machine.")
+
+
+def _serves_users_method(frame: FrameType | None, excluded_packages: frozenset[str], outer_prefix: str) -> bool:
+    """Walk up the stack as far as the first module whose name starts with ``outer_prefix``."""
+    has_users_frame = False
+    while frame is not None:
+        module = str(frame.f_globals.get("__name__"))
+        if module.startswith(outer_prefix):
+            break
+        package = module.partition(".")[0]
+        function = frame.f_code.co_name
+        is_import = function == "<module>" and "__spec__" in frame.f_locals  # unlike code that is passed to eval
+        if package in excluded_packages or is_import or function == "__del__":
+            return False
+        if package not in sys.stdlib_module_names and package != "rayraft":
+            has_users_frame = True
+        frame = frame.f_back
+    return has_users_frame

@@ -1,0 +1,137 @@
+"""Python's clocks for the methods of a user's class.
+
+A command reads the `EntryClock`. Queries and constructors read this node's estimate of the same clocks, because they
+compare their readings with those of commands.
+"""
+
+from __future__ import annotations
+
+import datetime
+import sys
+import threading
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from rayraft.machine.ambient.callers import is_in_current_command, is_users_reading
+from rayraft.machine.ambient.entry_clock import NS_PER_MS, Reading
+from rayraft.machine.api.apply_context import APPLY_CONTEXT, CONSTRUCTOR
+from rayraft.machine.api.context import QUERY_TIME, now, wall_time
+from rayraft.util.redirect import Function, redirect, redirect_class_method
+
+NS_PER_SECOND = 1_000_000_000
+_DURATION_CLOCKS = ("monotonic", "perf_counter", "process_time", "thread_time")
+
+
+class _FirstQueryReading(threading.local):
+    log_time = 0.0
+    local_ns = 0
+
+
+_first_query_reading = _FirstQueryReading()
+
+
+def redirect_clocks() -> None:
+    _redirect(time.time, lambda original: wall_ns() / NS_PER_SECOND)
+    _redirect(time.time_ns, lambda original: wall_ns())
+    for name in _DURATION_CLOCKS:
+        _redirect(getattr(time, name), lambda original: _monotonic_ns() / NS_PER_SECOND)
+        _redirect(getattr(time, f"{name}_ns"), lambda original: _monotonic_ns())
+    for convert in (time.ctime, time.gmtime, time.localtime):
+        _redirect(convert, _convert_seconds)
+    _redirect(time.asctime, partial(_format_time, 0))
+    _redirect(time.strftime, partial(_format_time, 1))
+    _redirect(time.sleep, _sleep)
+    _redirect_class_method(datetime.date, "today", _today)
+    _redirect_class_method(datetime.datetime, "now", _now)
+    _redirect_class_method(datetime.datetime, "utcnow", _utcnow)
+
+
+def _redirect(function: Function, replacement: Function) -> None:
+    redirect(function, partial(_in_users_methods, replacement))
+
+
+def _redirect_class_method(cls: type, name: str, replacement: Callable[..., Any]) -> None:
+    redirect_class_method(cls, name, lambda owner, original: _in_users_methods(partial(replacement, owner), original))
+
+
+def _in_users_methods(replacement: Function, original: Function) -> Function:
+    """Return a function that calls ``replacement(original, ...)`` for the user's methods, and else ``original``."""
+
+    def choose(*args: Any, **kwargs: Any) -> Any:
+        is_in_method = QUERY_TIME.clock is not None or CONSTRUCTOR.is_running or is_in_current_command()
+        if is_in_method and is_users_reading(sys._getframe(1)):
+            return replacement(original, *args, **kwargs)
+        return original(*args, **kwargs)
+
+    return choose
+
+
+# --- the two clocks ---------------------------------------------------------------------------------------------------
+
+
+def wall_ns() -> int:
+    if is_in_current_command():
+        return _read_entry_clock().wall
+    return round(wall_time() * NS_PER_SECOND)
+
+
+def _monotonic_ns() -> int:
+    if is_in_current_command():
+        return _read_entry_clock().monotonic
+    if CONSTRUCTOR.is_running:
+        return wall_ns()  # log time will start from the wall clock
+    return _query_log_time_ns()
+
+
+def _read_entry_clock() -> Reading:
+    context = APPLY_CONTEXT
+    assert context.entry_services is not None
+    log_time = context.time or 0
+    return context.entry_services.clock.read(context.index, log_time, context.wall_time or log_time)
+
+
+def _query_log_time_ns() -> int:
+    """Return `now`, which holds for a whole query, plus the time that has passed since it was first read."""
+    log_time, local_ns = now(), time.monotonic_ns()
+    first = _first_query_reading
+    if first.log_time != log_time:
+        first.log_time = log_time
+        first.local_ns = local_ns
+    rounded_up_ms = round(log_time * 1000) + 1  # a command may have read the clock within this millisecond
+    return rounded_up_ms * NS_PER_MS + local_ns - first.local_ns
+
+
+# --- the functions that read them -------------------------------------------------------------------------------------
+
+
+def _convert_seconds(original: Function, seconds: float | None = None, /) -> Any:
+    return original(wall_ns() // NS_PER_SECOND if seconds is None else seconds)
+
+
+def _format_time(position: int, original: Function, *args: Any) -> Any:
+    """Supply the optional time tuple, which is the argument at ``position``."""
+    if len(args) == position:
+        return original(*args, time.localtime(wall_ns() // NS_PER_SECOND))
+    return original(*args)
+
+
+def _sleep(original: Function, seconds: float, /) -> None:
+    original(seconds)
+    if is_in_current_command():
+        assert APPLY_CONTEXT.entry_services is not None
+        _read_entry_clock()
+        APPLY_CONTEXT.entry_services.clock.skip(float(seconds))
+
+
+def _today(cls: type[datetime.date], original: Function) -> datetime.date:
+    return cls.fromtimestamp(wall_ns() / NS_PER_SECOND)
+
+
+def _now(cls: type[datetime.datetime], original: Function, tz: datetime.tzinfo | None = None) -> datetime.datetime:
+    return cls.fromtimestamp(wall_ns() / NS_PER_SECOND, tz)
+
+
+def _utcnow(cls: type[datetime.datetime], original: Function) -> datetime.datetime:
+    return _now(cls, original, datetime.timezone.utc).replace(tzinfo=None)
