@@ -44,9 +44,10 @@ class GuardedCalls:
         self.has_passed = False  # whether the last `run_command` got past the guard; `KeyedCalls` needs to know
 
     @property
-    def epoch(self) -> tuple[int, int]:
-        """Changes when an upgrade or a move of keys outdates the results of `load`."""
-        return self._instance.version, self._instance.services.shard.last_move
+    def epoch(self) -> tuple[int, ...]:
+        """Changes when an upgrade, a move of keys or a newly stored class outdates the results of `load`."""
+        services = self._instance.services
+        return self._instance.version, services.shard.last_move, len(services.argument_classes)
 
     @property
     def has_guards(self) -> bool:

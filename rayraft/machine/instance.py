@@ -18,6 +18,7 @@ from rayraft.machine.calls import (
     Call,
     load_call,
 )
+from rayraft.machine.code.argument_classes import Origin
 from rayraft.machine.code.class_state import ClassState
 from rayraft.machine.code.classes import (
     LoadedClass,
@@ -27,6 +28,7 @@ from rayraft.machine.code.classes import (
 )
 from rayraft.machine.code.global_state import GlobalState
 from rayraft.machine.code.purpose import Purpose
+from rayraft.machine.code.used_classes import classes_in_state
 from rayraft.machine.disk.disk_dict import has_disk_dict_in_memory
 from rayraft.machine.disk.rows import RowStore, current_rows
 from rayraft.machine.disk.tables import loading_state
@@ -94,6 +96,7 @@ class Instance:
         overlay = loaded.names.overlay  # without one, the modules are those of a test, not of a node
         self.global_state = GlobalState(cls, overlay, empty=self.is_built_in or overlay is None)
         self.cls, self.loaded_class, self.last_upgrade = cls, loaded, upgraded
+        self.services.argument_classes.bind(cls, loaded.names, lambda: classes_in_state(self.obj))
 
     def load_packed_class(self, packed: bytes) -> LoadedClass:
         with current_rows(None):  # a DiskDict in a global variable or a default is not part of the state
@@ -103,10 +106,18 @@ class Instance:
         is_initial = loaded.cls is self.initial_class.cls and not loaded.names.successors
         return replace(self.initial_class, values=loaded.values) if is_initial else loaded
 
-    def load_call(self, item: Any) -> Call:
-        """Unpickle a call. Raise BadCall for a query, or ClassNotLoadable for a command that the leader could load."""
+    def load_call(self, item: Any, *, is_stored: bool = False) -> Call:
+        """Unpickle a call. Raise BadCall for a query, or ClassNotLoadable for a command that the leader could load.
+
+        A call that ``is_stored``, as that of a timer is, may have any definition of a script class.
+        """
         purpose = Purpose.QUERY if APPLY_CONTEXT.services is None else APPLY_CONTEXT.command_purpose
         try:
+            if type(item) in (bytes, memoryview) and self.services.argument_classes.applies():
+                origin = Origin.QUERY if purpose is Purpose.QUERY else Origin.COMMAND
+                return Call._make(
+                    self.services.argument_classes.loads(item, Origin.STORED_DATA if is_stored else origin)
+                )
             return load_call(item, self.loaded_class.names, purpose)
         except BaseException as error:  # unpickling may raise anything
             if purpose is Purpose.QUERY:

@@ -188,6 +188,10 @@ class ObjectMachine:
         """Per method, what a client must know to encode its calls, such as which arguments to pre-pickle."""
         return call_metadata(self.cls, self.instance.marks)
 
+    @property
+    def _call_names(self) -> ShippedClasses:
+        return self.services.argument_classes.call_names
+
     def _bind_class(self) -> None:
         """Recompute what depends on the class. The instance calls this whenever its class changes."""
         instance = self.instance
@@ -419,7 +423,7 @@ class ObjectMachine:
             if type(held_keys) is DiskDict:  # a lookup on disk is slower than hashing
                 held_keys = ()
             shard.check_ownership(
-                calls, self._key_argument_positions, self.instance.routes, self.instance.loaded_class.names, held_keys
+                calls, self._key_argument_positions, self.instance.routes, self._call_names, held_keys
             )
         return calls
 
@@ -433,10 +437,10 @@ class ObjectMachine:
         for number, call in enumerate(calls):
             try:
                 if may_need_unpickling(call):
-                    name, args, _ = load_call(decode_call_view(call), self.instance.loaded_class.names)
+                    name, args, _ = load_call(decode_call_view(call), self._call_names)
                     # An envelope's last argument is the call that it encloses. That of `KEY_PROBE` is empty.
                     while name in ENVELOPES and args[-1]:
-                        name, args, _ = load_call(decode_msgpack_call(args[-1]), self.instance.loaded_class.names)
+                        name, args, _ = load_call(decode_msgpack_call(args[-1]), self._call_names)
             except BaseException as error:  # unpickling may raise anything
                 calls[number] = encode_call(REJECTED_CALL, (rejection_reason(error),), {})
                 refused = True

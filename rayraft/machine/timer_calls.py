@@ -50,7 +50,7 @@ class TimerCalls:
         try:
             if refused:
                 raise BadCall(refused)
-            name, args, kwargs = instance.load_call(decode_msgpack_call(later.call))
+            name, args, kwargs = instance.load_call(decode_msgpack_call(later.call), is_stored=True)
             try:
                 if not self._mover.defers_expiry(name, args):
                     method = self._mover.command(name, None, is_timer=True)

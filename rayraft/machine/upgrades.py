@@ -23,6 +23,7 @@ from rayraft.machine.code.compatibility import CompatibilityCheck, visit_objects
 from rayraft.machine.code.migration import MIGRATE_HOOK, migrate
 from rayraft.machine.code.modules import unpack_sources
 from rayraft.machine.code.successors import StoredClasses, list_stored_classes
+from rayraft.machine.code.used_classes import upgraded_argument_classes
 from rayraft.machine.code.variables import VariableKey
 from rayraft.machine.disk.rows import CURRENT, RowStore
 from rayraft.machine.instance import Instance
@@ -95,6 +96,7 @@ class Upgrades:
         instance.class_state.inherit_values(class_attributes)
         instance.global_state.adopt(global_values)
         instance.use_migrated_object(load_object(instance.cls, dump_object(new, *aliases)) if aliases else new)
+        self._upgrade_argument_classes()
         self._mover.after_upgrade(instance.routes)
         record_upgrade(shard, instance.version, rollout)
         return instance.version
@@ -114,6 +116,13 @@ class Upgrades:
                 "changed. Keep the classes of their values"
             ) from error
         return copies
+
+    def _upgrade_argument_classes(self) -> None:
+        stored = self._instance.services.argument_classes
+        if stored.applies():
+            upgraded = upgraded_argument_classes(self._instance.loaded_class)
+            if upgraded or len(stored):  # this traverses the state
+                stored.collect(upgraded)
 
     def _rollout(self, packed: bytes) -> Rollout | None:
         """Return the rollout that a packed class belongs to, or None if this group is not a shard.
@@ -144,7 +153,7 @@ class Upgrades:
 
     def stored_classes(self) -> StoredClasses:
         """Return what a client needs to choose the successors of the stored classes."""
-        classes: list[type] = []
+        classes = self._instance.services.argument_classes.classes()
         for call in {class_ids_in_pickle(call): call for _, call in self.pickled_timer_calls()}.values():
             with suppress(Exception):  # such a call fails when it is due, with or without an upgrade
                 loaded = load_call(decode_msgpack_call(call), self._instance.loaded_class.names)

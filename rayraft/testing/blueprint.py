@@ -13,13 +13,12 @@ from rayraft.machine.ambient.submissions import refuse_ray_work
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.checks.determinism import Evidence, find_first_divergence, snapshot_of
 from rayraft.machine.code.class_state import ClassState, class_state_warning
+from rayraft.machine.code.classes import local_classes
 from rayraft.machine.code.global_state import GlobalState
 from rayraft.machine.code.initial_arguments import PlainArguments, changed_parameters, plain_arguments
 from rayraft.machine.instance import describe_constructor_error
 from rayraft.machine.objects import ObjectMachine
-from rayraft.machine.pickling import cloudpickle_private
-from rayraft.machine.pickling.by_value import pickle_with_visitor
-from rayraft.machine.pickling.unpickling import ShippedClasses, loads
+from rayraft.machine.pickling.unpickling import loads
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.wire.requests import LATEST_RULES
 from rayraft.raft.types import Entry
@@ -40,20 +39,14 @@ class Blueprint:
         self.is_builtin = cls.__module__.startswith("rayraft.")
         self._pickled_class_and_arguments = pickle_initial_class(cls, args, kwargs)
         self._class_state = ClassState(cls, empty=self.is_builtin)
-        self._shipped_classes = ShippedClasses()
+        self._shipped_classes = local_classes(cls, args, kwargs)  # unpickling them would overwrite their methods
         self._initial_state = b""
         self._plain_arguments = PlainArguments({}, [])
         with suppress(TypeError, ValueError):  # `build` reports arguments that do not fit
             self._plain_arguments = plain_arguments(cls, args, kwargs)
         self._global_state = GlobalState(cls, None, empty=True)  # until the constructor has run
-        pickle_with_visitor((cls, args, kwargs), self._remember_class)
         if not self.is_builtin:
             call_before_submissions(refuse_ray_work)
-
-    def _remember_class(self, value: Any) -> None:
-        """Remember a class that is pickled by value, since unpickling it would overwrite the original's methods."""
-        if isinstance(value, type) and not cloudpickle_private.should_pickle_by_reference(value):
-            self._shipped_classes[value.__module__, value.__name__] = value
 
     def reset_class_attributes(self) -> None:
         """Undo changes that commands made to class attributes, as a process restart would."""

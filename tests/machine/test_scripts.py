@@ -11,6 +11,7 @@ from typing import Any
 import cloudpickle
 import pytest
 
+from rayraft.errors import BadCall
 from rayraft.machine.code.classes import load_initial_class
 from rayraft.machine.objects import ObjectMachine
 from tests.machine.support import ask, run, saved
@@ -155,12 +156,14 @@ def test_instances_of_a_script_class_sent_by_different_clients_compare_equal_on_
     assert ask(machine, "size") == 1
 
 
-def test_edited_client_class_is_treated_as_a_different_class(script: Script) -> None:
+@pytest.mark.usefixtures("latest_rules")
+def test_edited_client_class_is_refused_but_a_moved_one_is_not(script: Script) -> None:
     first = script()
     machine = founded_by(first)
     run(machine, "keep", first.Note("a", []))
     edited = script(SCRIPT.replace("return len(self.text)", "return 7"))
-    assert run(machine, "same_as_last", edited.Note("a", [])) is False
+    with pytest.raises(BadCall, match=r"differs .*\(in Note.size\)"):
+        run(machine, "same_as_last", edited.Note("a", []))
     assert run(machine, "same_as_last", script("\n\n" + SCRIPT).Note("a", [])) is True  # only moved
 
 

@@ -11,6 +11,7 @@ from rayraft.errors import StaleFence
 from rayraft.machine.ambient.entry_clock import EntryClock
 from rayraft.machine.api.change_feed import ChangeFeed
 from rayraft.machine.api.timers import Timers, WithTimers
+from rayraft.machine.code.argument_classes import ArgumentClasses
 from rayraft.machine.disk.rows import RowStore
 from rayraft.machine.idempotency import IdempotencyKeys
 from rayraft.machine.pickling.global_generators import GlobalGenerators
@@ -39,6 +40,7 @@ class Services:
 
     __slots__ = (
         "_last_token",
+        "argument_classes",
         "clock",
         "feed",
         "fences",
@@ -59,6 +61,7 @@ class Services:
         self._last_token = 0
         self.shard = Shard()
         self.clock = EntryClock()
+        self.argument_classes = ArgumentClasses()
         self.generators = GlobalGenerators()
         self.fences: dict[str, int] = {}  # name -> newest token, least recently used first
         self.idempotency_keys = IdempotencyKeys()
@@ -133,6 +136,8 @@ class Services:
         used: dict[str, Any] = {name: value for name, value in parts.items() if value}
         if self.initial_rows is not None:
             used["initial_rows"] = self.initial_rows
+        if (classes := self.argument_classes.saved()) is not None:
+            used["classes"] = classes
         return WithServices(used, saved) if used else saved
 
     def unwrap_snapshot(self, saved: Any) -> Any:
@@ -148,6 +153,7 @@ class Services:
         self.clock = EntryClock(*used.get("clock", ()))
         self.generators.restore(used.get("generators", {}))
         self.initial_rows = used.get("initial_rows")
+        self.argument_classes.restore(used.get("classes"))
         self.shard = Shard(used.get("shard", {}))
         return saved
 

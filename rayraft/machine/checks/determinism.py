@@ -19,6 +19,7 @@ import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
@@ -29,7 +30,7 @@ from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.calls import Call, decode_call, decode_results, encode_call, unwrap_result, without_envelopes
 from rayraft.machine.code.class_state import ClassState, class_state_message
-from rayraft.machine.code.classes import unpack_class
+from rayraft.machine.code.classes import local_classes, unpack_class
 from rayraft.machine.hashing.content import content_digest
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.pickling.by_value import pickle_with_visitor
@@ -214,10 +215,11 @@ def check_determinism(
     commands = {number: encode_call(*call) for number, call in enumerate(planned, 1) if marks[call.method].is_command}
     entries = [_log_entry_for_call(number, command) for number, command in commands.items()]
     founding = pickle_with_visitor((machine, tuple(args), kwargs or {}))
+    build = partial(ObjectMachine, machine, args, kwargs, local_classes(machine, args, kwargs))
     difference = find_first_divergence(founding, Evidence(b"", entries))
     if difference is not None:
         class_state = ClassState(machine)
-        constructed = ObjectMachine(machine, args, kwargs)
+        constructed = build()
         initial = snapshot_of(ReplicatedMachine(constructed))
         class_state.restore_attributes({})
         # A group constructs once, so start both from the same state if the constructor may be the cause.
@@ -232,18 +234,18 @@ def check_determinism(
         )
     class_state, limit = ClassState(machine), sys.getrecursionlimit()
     try:
-        outcome = _check_in_process(ObjectMachine(machine, args, kwargs), planned)
+        outcome = _check_in_process(build(), planned)
         changed = {name for _, name in class_state.changed_attributes()}
         class_state.restore_attributes({})
         if changed:  # it may only be a cache, so rerun without it and expect the same results and state
-            fresh, answers = ObjectMachine(machine, args, kwargs), []
+            fresh, answers = build(), []
             for number, command in commands.items():
                 answers.append(_apply_command(fresh, number, command))
                 class_state.restore_attributes({})
             if (answers, fresh.digest()) != outcome:
                 originals = {name: value for name, value in class_state.original_values.items() if name in changed}
                 raise StateDiverged(class_state_message(machine, originals))
-        _check_round_trips(ObjectMachine(machine, args, kwargs), planned)
+        _check_round_trips(build(), planned)
     finally:  # leave the caller's process unchanged
         sys.setrecursionlimit(limit)
         class_state.restore_attributes({})

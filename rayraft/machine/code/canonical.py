@@ -1,7 +1,7 @@
-"""A node's canonical copies of the script classes that arrive in arguments, and were not shipped with its class.
+"""A node's copies of script classes, for the log entries that predate `DEFINITION_RULES`.
 
-Each process that runs a script has its own copy of a class, and instances of two copies never compare equal. So a node
-uses one copy for all classes with the same definition (`rayraft.machine.code.definition`).
+Those entries use one canonical copy for all classes with the same stamps (`rayraft.machine.code.definition`). Later
+ones use the classes that the group has stored (`rayraft.machine.code.argument_classes`), which are never merged here.
 
 Replicas serve different queries, restart from different snapshots and collect garbage at different times, so a command
 must behave the same whether or not a node already has its classes:
@@ -21,6 +21,7 @@ from types import MemberDescriptorType
 from typing import Any
 from weakref import WeakValueDictionary
 
+from rayraft.machine.code.class_parts import DEFINITION_ATTRIBUTE
 from rayraft.machine.code.definition import ClassDefinition, definition_of, was_sent
 from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.code.purpose import Purpose
@@ -42,7 +43,16 @@ def canonical_classes() -> list[type]:
 
 
 def is_in_use(cls: type) -> bool:
-    return id(cls) in _classes_in_use
+    return id(cls) in _classes_in_use or DEFINITION_ATTRIBUTE in vars(cls)
+
+
+def is_live_in_dry_run(cls: type) -> bool:
+    return _is_dry_run.get() and is_in_use(cls)
+
+
+def forget_canonical_class(cls: type) -> None:
+    for definition in [key for key, each in _canonical_classes.items() if each is cls]:
+        del _canonical_classes[definition]
 
 
 @contextmanager
@@ -62,8 +72,7 @@ def is_original(cls: type) -> bool:
 
 def set_class_state(cls: type, state: Any, *, even_if_original: bool = False) -> None:
     """Give a class its pickled attributes. A client's original keeps its own, so its methods keep their globals."""
-    is_live = _is_dry_run.get() and is_in_use(cls)
-    if is_live or id(cls) in pinned_classes or (is_original(cls) and not even_if_original):
+    if is_live_in_dry_run(cls) or id(cls) in pinned_classes or (is_original(cls) and not even_if_original):
         return
     if id(cls) in _unpickled_classes and is_in_use(cls):
         for name in vars(cls).keys() - state[0].keys() - getattr(cls, "_member_map_", {}).keys():
@@ -96,7 +105,8 @@ def canonicalize(classes: list[type], purpose: Purpose, shipped: Mapping[ModuleA
 
 def _by_definition(classes: list[type], shipped: Mapping[ModuleAndName, type]) -> dict[ClassDefinition, type]:
     """Namesakes in one pickle come from a factory, so only the last is merged with other copies."""
-    return {definition: cls for cls in classes if (definition := definition_of(cls, shipped)) is not None}
+    unstored = [cls for cls in classes if DEFINITION_ATTRIBUTE not in vars(cls)]
+    return {definition: cls for cls in unstored if (definition := definition_of(cls, shipped)) is not None}
 
 
 def _forget_subclasses(replaced: type) -> None:
@@ -104,6 +114,5 @@ def _forget_subclasses(replaced: type) -> None:
     cls: type
     for cls in type.__subclasses__(replaced):
         cloudpickle_private.redirect_tracked_classes(cls, None)
-        for definition in [key for key, each in _canonical_classes.items() if each is cls]:
-            del _canonical_classes[definition]
+        forget_canonical_class(cls)
         _forget_subclasses(cls)

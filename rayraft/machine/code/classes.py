@@ -29,6 +29,7 @@ import msgspec
 from rayraft.errors import ClassNotLoadable, UpgradeFailed
 from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.code.canonical import qualified_class_name
+from rayraft.machine.code.class_parts import is_by_value
 from rayraft.machine.code.fingerprint import is_same_definition, matches_source
 from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.code.modules import (
@@ -263,6 +264,18 @@ def _unpickle_class(data: bytes, sources: Sources) -> LoadedClass:
     cls, successors = content if type(content) is tuple else (content, {})
     _sources_by_class[cls] = sources
     return LoadedClass(cls, ShippedClasses(unpickler.created_classes, overlay, successors, unpickler.ambiguous_names))
+
+
+def local_classes(cls: type, args: Any, kwargs: Any) -> ShippedClasses:
+    """Return this process's own classes in place of those that a group with this initial class would be shipped."""
+    classes = ShippedClasses()
+
+    def remember(value: Any) -> None:
+        if isinstance(value, type) and is_by_value(value):
+            classes[value.__module__, value.__name__] = value
+
+    pickle_with_visitor((cls, args, kwargs), remember)
+    return classes
 
 
 def shipped_sources(cls: type) -> Sources:

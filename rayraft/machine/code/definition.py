@@ -1,4 +1,4 @@
-"""The definition of a script class, which decides whether two copies of it are the same class.
+"""The stamp of a script class, by which entries before `DEFINITION_RULES` recognize two copies as the same class.
 
 A client computes a class's stamp when it first sends the class, and then sends it as an attribute. So every node gets
 the same definition, however the class changes later. Nodes compute the stamp of a class in an old log.
@@ -19,6 +19,7 @@ from typing import Any, TypeAlias
 
 from rayraft.formats.stored_names import stored_name
 from rayraft.machine.class_cache import cache_per_class
+from rayraft.machine.code.class_parts import is_by_value
 from rayraft.machine.code.fingerprint import bytecode_fingerprint
 from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.code.functions import closure_values, underlying_functions
@@ -44,6 +45,10 @@ def with_stamp(cls: type, reduced: tuple[Any, ...]) -> tuple[Any, ...]:
     cloudpickle_private.add_class_id(cls, class_id)
     if not state[0].get("_is_protocol"):  # `isinstance` would require the attribute
         state[0][STAMP_ATTRIBUTE] = stamp, ()
+    if state[0].get(
+        "__pydantic_complete__"
+    ):  # only an incomplete model needs the local variables around its definition
+        state[0]["__pydantic_parent_namespace__"] = None
     return make, (*arguments, class_id, extra), state, *rest
 
 
@@ -106,14 +111,10 @@ def _name(cls: type) -> ModuleAndName:
     return cls.__module__, cls.__name__
 
 
-def _is_by_value(value: type | FunctionType) -> bool:
-    return value.__module__ != "builtins" and not cloudpickle_private.should_pickle_by_reference(value)
-
-
 def _ancestry(cls: type) -> list[type]:
     """Return a class, and those of its bases and metaclasses that are pickled with it."""
     metaclass: type = type(cls)
-    return [cls, *filter(_is_by_value, (*cls.__mro__[1:], *metaclass.__mro__))]
+    return [cls, *filter(is_by_value, (*cls.__mro__[1:], *metaclass.__mro__))]
 
 
 def _stamp_of(cls: type) -> bytes:
@@ -160,7 +161,7 @@ def _portable(value: Any, enclosing: tuple[int, ...] = ()) -> Any:
     if isinstance(value, Enum):
         return cls.__name__, value._name_
     if isinstance(value, FunctionType):
-        if not _is_by_value(value):
+        if not is_by_value(value):
             return stored_name(value.__module__, value.__qualname__)
         defaults = _portable([value.__defaults__, value.__kwdefaults__], path)
         return bytecode_fingerprint(value.__code__, value.__doc__), defaults
@@ -170,7 +171,7 @@ def _portable(value: Any, enclosing: tuple[int, ...] = ()) -> Any:
         return sorted(digest_of(_portable(item, path)) for item in [*value.items()])
     if isinstance(value, (list, tuple)):
         return [_portable(item, path) for item in value]
-    if _is_by_value(cls):
+    if is_by_value(cls):
         slots = [getattr(value, name, None) for name in getattr(cls, "__slots__", ()) if not name.startswith("__")]
         return cls.__name__, _portable(slots or getattr(value, "__dict__", None), path)
     return value

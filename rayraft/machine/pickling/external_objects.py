@@ -44,7 +44,7 @@ def foreign_identity(value: Any) -> tuple[str, bytes] | None:
 class Foreign:
     """An opaque wrapper for a foreign object. Wrappers of the same object compare equal."""
 
-    __slots__ = ("data", "key", "kind")
+    __slots__ = ("__weakref__", "data", "key", "kind")  # a Pydantic model refers weakly to the variables around it
 
     def __init__(self, kind: str, key: bytes, data: bytes) -> None:
         self.kind, self.key, self.data = kind, key, data

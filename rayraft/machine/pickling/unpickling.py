@@ -9,7 +9,8 @@ modules and its script.
 | --- | --- | --- |
 | `ClassMappingUnpickler` | This process's own pickles | Left to cloudpickle, which reuses the class with its ID |
 | `_StateUnpickler` | Snapshots, on a node | Also rebuilt if that class derives from another copy of its base |
-| `CallUnpickler` | Arguments and moved rows, on a node | Reused if it is in use, and then updated only by a command |
+| `ArgumentUnpickler` | Arguments and moved rows, on a node | Replaced with the one that the group has stored |
+| `CallUnpickler` | Calls to validate or route, and old logs | Reused if it is in use, and updated only by a command |
 | `ResultUnpickler` | Results, on a client | Matched with a class of the same shape in the client's script |
 
 cloudpickle loads such a class in two steps, both of which are intercepted: it creates an empty `Skeleton`, and later
@@ -30,7 +31,7 @@ from typing import Any, BinaryIO, NamedTuple, cast, get_origin
 
 from rayraft.errors import RayraftError, Unreadable
 from rayraft.formats.actor_handles import legacy_builtin_type
-from rayraft.machine.code.canonical import canonicalize, is_in_use, is_original, set_class_state
+from rayraft.machine.code.canonical import canonicalize, is_in_use, is_live_in_dry_run, is_original, set_class_state
 from rayraft.machine.code.former_names import ModuleAndName, classes_by_former_name, former_names, moved_class_hint
 from rayraft.machine.code.modules import MAIN_MODULE, Overlay
 from rayraft.machine.code.purpose import Purpose
@@ -60,6 +61,8 @@ class ShippedClasses(dict[ModuleAndName, type]):
 
     ``successors`` has the classes that an upgrade chose for stored names (`rayraft.machine.code.successors`).
     """
+
+    by_class_id: Mapping[str, type] = {}  # stored classes that save `CallUnpickler` from building those with these IDs
 
     def __init__(
         self,
@@ -198,6 +201,10 @@ def loads_with_unpickler(
         ) from error
 
 
+def open_call(data: bytes | memoryview) -> BinaryIO:
+    return io.BytesIO(data) if type(data) is bytes else cast(BinaryIO, PartStream([data]))
+
+
 def _open_result(data: bytes | list[Part]) -> BinaryIO:
     return cast(BinaryIO, PartStream(data)) if isinstance(data, list) else io.BytesIO(data)
 
@@ -225,6 +232,7 @@ class ClassMappingUnpickler(pickle.Unpickler):
     completed, and ``ambiguous_names`` has the name.
     """
 
+    records_imports = False  # whether the modules that by-value code uses go into `unpickled_globals`
     has_other_copies = False  # whether the pickle's classes are being merged with other copies
 
     def __init__(self, stream: BinaryIO, find: Callable[[ModuleAndName], Any] = lambda name: None) -> None:
@@ -237,11 +245,14 @@ class ClassMappingUnpickler(pickle.Unpickler):
 
     def load(self) -> Any:
         try:
-            return super().load()
+            return self._load_value()
         finally:
             # The memo and the stack hold this object's methods, and the garbage collector cannot see that cycle in
             # every version of Python. Reinitializing clears both, which would otherwise keep the value alive forever.
             super().__init__(_EMPTY_STREAM)
+
+    def _load_value(self) -> Any:
+        return super().load()
 
     def find_class(self, module: str, name: str) -> Any:
         if module == _CLOUDPICKLE_MODULE:
@@ -254,7 +265,7 @@ class ClassMappingUnpickler(pickle.Unpickler):
                     return self._set_class_state
                 case "_builtin_type":
                     return legacy_builtin_type
-                case "subimport" if isinstance(self, _StateUnpickler):
+                case "subimport" if self.records_imports:
                     return _import_for_code
         unpickled_globals.add((module, name))
         known = self._lookup_class((module, name))
@@ -296,12 +307,16 @@ class ClassMappingUnpickler(pickle.Unpickler):
 class _StateUnpickler(ClassMappingUnpickler):
     """Unpickles a state on a node. Rebuilds a script class if the node's copy derives from another copy of its base."""
 
+    records_imports = True
+
     def _create_class(self, skeleton: Skeleton) -> Any:
         if (known := cloudpickle_private.tracked_class(skeleton.class_id)) is not None:
             copies = {(base.__module__, base.__name__): base for base in known.__bases__}
             for base in (get_origin(each) or each for each in skeleton.bases):
                 key = getattr(base, "__module__", ""), getattr(base, "__name__", "")
                 if copies.get(key, base) is not base and self._lookup_class(key) is None:
+                    if is_live_in_dry_run(known):
+                        return super()._create_class(skeleton._replace(class_id=None))
                     cloudpickle_private.redirect_tracked_classes(known, None)
         return super()._create_class(skeleton)
 
@@ -316,12 +331,13 @@ class CallUnpickler(_StateUnpickler):
     _reused: tuple[type, ...] = ()  # those of them that this node already uses
 
     def __init__(self, data: bytes | memoryview, names: Mapping[ModuleAndName, type], purpose: Purpose) -> None:
-        super().__init__(io.BytesIO(data) if type(data) is bytes else cast(BinaryIO, PartStream([data])), names.get)
+        super().__init__(open_call(data), names.get)
         self._purpose = purpose
+        self._by_class_id = names.by_class_id if isinstance(names, ShippedClasses) else {}
 
     def _create_class(self, skeleton: Skeleton) -> Any:
         self.unshipped += (skeleton.name,)
-        known = cloudpickle_private.tracked_class(skeleton.class_id)
+        known = self._by_class_id.get(skeleton.class_id) or cloudpickle_private.tracked_class(skeleton.class_id)
         if known is None or not is_in_use(known):
             return super()._create_class(skeleton)
         self._reused += (known,)
@@ -398,6 +414,9 @@ def _lookup_in_main_module(name: str) -> Any:
 def _matching_classes(made: type) -> Iterator[type]:
     """Yield this process's classes, from its script or from a task, with the same name and shape as ``made``."""
     here = [_lookup_in_main_module(made.__name__), *cloudpickle_private.tracked_classes()]
+    if "__slots__" in vars(made) and hasattr(made, "__setstate__"):
+        # A frozen dataclass with slots has a namesake without them, which cannot load its instances.
+        here = [cls for cls in here if hasattr(cls, "__setstate__")]
     shape = _class_structure(made)
     return (cls for cls in here if isinstance(cls, type) and cls is not made and _class_structure(cls) == shape)
 

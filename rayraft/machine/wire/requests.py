@@ -42,6 +42,7 @@ RESHARD_RULES = 5  # a move reloads every object that has state hooks
 ISOLATION_RULES = 5  # a shard refuses and reverts a command that uses a `by_key` row of another key
 GLOBAL_RULES = 5  # an upgrade keeps the globals that commands have changed
 AMBIENT_RULES = 5  # clocks and random sources answer from the entry, and a command cannot submit Ray work
+DEFINITION_RULES = 5  # a group stores each script class in arguments once, and refuses other definitions of it
 LATEST_RULES = 5
 RequestKey: TypeAlias = tuple[int, int]  # (session, number)
 

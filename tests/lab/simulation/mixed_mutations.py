@@ -107,7 +107,7 @@ def a_node_forgets_what_it_applied(patch: Patch) -> None:
 @detected(runs_with(Feature.MISSING_MODULES), "state machine safety")
 def a_missing_module_fails_the_command(patch: Patch) -> None:
     """A node that cannot unpickle an argument takes that for an exception of the command."""
-    patch.setattr(Instance, "load_call", lambda self, item: load_call(item, self.loaded_class.names))
+    patch.setattr(Instance, "load_call", lambda self, item, **_: load_call(item, self.loaded_class.names))
 
 
 # --- disk and upgrades ------------------------------------------------------------------------------------------------

@@ -11,7 +11,7 @@ from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.api.decorators import command, query
 from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.objects import ObjectMachine
-from rayraft.machine.wire.requests import LATEST_RULES, pack_calls
+from rayraft.machine.wire.requests import DEFINITION_RULES, LATEST_RULES, pack_calls
 from tests.machine.support import restored
 from tests.model.processes import Process, separate_processes
 
@@ -115,6 +115,12 @@ class Node(Process):
 
     def ask(self, packet: bytes) -> Any:
         return unwrap_result(decode_results(self.machine.query(packet))[0])
+
+
+@pytest.fixture(autouse=True)
+def earlier_rules(processes: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Replay entries as the last release has logged them."""
+    monkeypatch.setattr(APPLY_CONTEXT, "rules", DEFINITION_RULES - 1)
 
 
 @pytest.fixture(autouse=True)

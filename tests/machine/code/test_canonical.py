@@ -1,4 +1,4 @@
-"""A call with classes from a script has the same result whatever else its node has seen."""
+"""Under earlier rules, a call with classes from a script has the same result whatever else its node has seen."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from rayraft.machine.pickling.arguments import pickle_value
 from rayraft.machine.sharding.commands import ASSIGN_SHARD
 from rayraft.machine.sharding.moves.definitions import dumps_with_definitions, loads_for
 from rayraft.machine.wire.requests import pack_calls, unpack_calls
-from tests.machine.code.support import Client, Node, Shop, processes  # noqa: F401
+from tests.machine.code.support import Client, Node, Shop, earlier_rules, processes  # noqa: F401
 from tests.machine.support import run, saved
 
 VALUES = "Status.PAID", "Fee()", "Order()", "Rush()", "Tip()"

@@ -24,7 +24,7 @@ from rayraft.machine.code.modules import uninstall_overlay
 from rayraft.machine.code.successors import changed_classes, find_successors
 from rayraft.machine.disk.disk_dict import stored_table_of
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
-from rayraft.machine.wire.requests import pack_calls
+from rayraft.machine.wire.requests import LATEST_RULES, pack_calls
 from rayraft.ray.startup.initial_class import NodeMachine
 from tests.machine.support import ask, run, saved
 
@@ -170,6 +170,7 @@ def group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Deploymen
     monkeypatch.syspath_prepend(str(tmp_path))
     monkeypatch.setattr(sys, "dont_write_bytecode", True)  # files change faster than their time stamps
     monkeypatch.setattr(APPLY_CONTEXT, "time", 0)
+    monkeypatch.setattr(APPLY_CONTEXT, "rules", LATEST_RULES)
     monkeypatch.setattr(canonical, "_canonical_classes", {})
     yield Deployment(tmp_path, monkeypatch)
     forget_modules()

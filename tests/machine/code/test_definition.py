@@ -1,4 +1,4 @@
-"""Which copies of a script class a node treats as one class."""
+"""Which copies of a script class a node treats as one class, in the entries of earlier rules."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ import pytest
 
 from rayraft.machine import calls
 from rayraft.machine.api.context import APPLY_CONTEXT
-from rayraft.machine.wire.requests import LATEST_RULES
-from tests.machine.code.support import Client, Node, processes  # noqa: F401
+from rayraft.machine.wire.requests import DEFINITION_RULES
+from tests.machine.code.support import Client, Node, earlier_rules, processes  # noqa: F401
 from tests.machine.support import saved
 from tests.releases.stamps import KINDS, VALUES
 
@@ -76,7 +76,7 @@ def test_replicas_agree_across_a_rolling_upgrade(seed: int, monkeypatch: pytest.
     clients = [Client(script=script.replace("# more members", more)) for more in ("", "SENT = 2") * 2]
     stampers = {client: rng.choice([calls.with_stamp, lambda cls, reduced: reduced]) for client in clients}
     nodes, stored = [Node(), Node()], list[str]()
-    for rules in [0] * rng.randint(1, 8) + [LATEST_RULES] * 8:
+    for rules in [0] * rng.randint(1, 8) + [DEFINITION_RULES - 1] * 8:
         client, value = rng.choice(clients), rng.choice(["Order(1)", "Rush(1)", "Order(Line(1))"])
         monkeypatch.setattr(APPLY_CONTEXT, "rules", rules)
         monkeypatch.setattr(calls, "with_stamp", stampers[client])

@@ -28,7 +28,7 @@ def constants_of(cls: type) -> dict[str, Any]:
                 if id(value) not in seen and _is_user_code(value, cls):
                     scopes.append(value)
                 seen.add(id(value))
-            elif _is_compared_by_identity(type(value)):
+            elif is_compared_by_identity(type(value)):
                 found.setdefault(name, value)
     if found:
         pinned_classes.update({id(scope): scope for scope in scopes if isinstance(scope, type)})
@@ -43,7 +43,7 @@ def is_sentinel(constant: Any) -> bool:
         return False
 
 
-def _is_compared_by_identity(kind: Any) -> bool:
+def is_compared_by_identity(kind: Any) -> bool:
     is_plain = all(getattr(kind, name) is getattr(object, name) for name in ("__eq__", "__reduce__", "__reduce_ex__"))
     return kind is object or (is_plain and kind.__module__ != "builtins" and not hasattr(kind, "__get__"))
 
