@@ -40,8 +40,9 @@ from rayraft.machine.pickling.state import RollbackFailed, added_attributes, obj
 from rayraft.machine.pickling.unpickling import (
     load_object,
 )
+from rayraft.machine.round_trips import state_for_rollback
 from rayraft.machine.sharding.moves.strays import initial_row_digests
-from rayraft.machine.wire.requests import ROLLBACK_RULES
+from rayraft.machine.wire.requests import ROLLBACK_RULES, SAFE_ROLLBACK_RULES
 
 NOT_UPGRADED = Upgraded(0, b"")
 
@@ -180,8 +181,12 @@ class Instance:
     # --- rollback -----------------------------------------------------------------------------------------------------
 
     def atomically(self, action: Callable[[], Any]) -> Any:
-        """Run part of a command, and roll it back if it raises."""
-        before, checkpoint = dump_object(self.obj), self.services.checkpoint()
+        """Run part of a command, and roll it back if it raises. Raise BadCall at once if no rollback would work."""
+        if self.is_built_in or APPLY_CONTEXT.predates(SAFE_ROLLBACK_RULES):
+            before = dump_object(self.obj)
+        else:
+            before = state_for_rollback(self.obj, self.services)
+        checkpoint = self.services.checkpoint()
         try:
             with self.rows.transaction():
                 return action()

@@ -146,7 +146,7 @@ class StateMachine(Protocol):
         """Replace the state with the result of `save`. The disk must already be at the same entry."""
 
     def trial_load(self, stream: BinaryIO) -> None:
-        """Raise whatever unpickling the result of `save` raises. Call this only in a process that then exits."""
+        """Load a copy of the state from what `save` has just written, and discard it. Raise if that fails."""
 
     def digest(self) -> bytes:
         """Return a hash of the object and the sessions."""

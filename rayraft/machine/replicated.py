@@ -16,7 +16,14 @@ from rayraft.machine.archive_state import ArchiveState, Attach, decode_control
 from rayraft.machine.calls import as_pickled_results, encode_call, encode_tracebacks, encode_warnings, view_if_large
 from rayraft.machine.checks.packages import InstalledPackages, UsedPackages
 from rayraft.machine.code.modules import DISK_KEYVALUE_MODULE, KEYVALUE_MODULE
-from rayraft.machine.hashing.tags import FOREIGN_ROWS, TaggedContent, UnchangedContent, has_foreign_rows, tag_of
+from rayraft.machine.hashing.tags import (
+    CORRECTED,
+    FOREIGN_ROWS,
+    TaggedContent,
+    UnchangedContent,
+    has_foreign_rows,
+    tag_of,
+)
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.outcomes import OutcomeRecorder
 from rayraft.machine.pickling.recursion import set_recursion_headroom
@@ -391,6 +398,8 @@ class ReplicatedMachine:
     @property
     def digest_tag(self) -> str:
         tag = tag_of(self.environment)
+        if tag and self.machine.snapshots.is_corrected:
+            tag += CORRECTED
         return tag + FOREIGN_ROWS if tag and self._has_foreign_rows else tag
 
     def object_digest(self) -> bytes:

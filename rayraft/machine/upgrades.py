@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import threading
+from collections import Counter
 from contextlib import suppress
 from typing import Any
 
-from rayraft.errors import UpgradeFailed
+from rayraft.errors import StorageError, UpgradeFailed
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
+from rayraft.machine.api.services import Services
 from rayraft.machine.calls import (
     decode_msgpack_call,
     load_call,
@@ -20,26 +22,31 @@ from rayraft.machine.code.classes import (
     unpack_class,
 )
 from rayraft.machine.code.compatibility import CompatibilityCheck, visit_objects
-from rayraft.machine.code.migration import MIGRATE_HOOK, migrate
+from rayraft.machine.code.layout import attributes_of
+from rayraft.machine.code.migration import MIGRATE_HOOK, dump_for_upgrade, generate_migration_hook, migrate
 from rayraft.machine.code.modules import unpack_sources
 from rayraft.machine.code.successors import StoredClasses, list_stored_classes
 from rayraft.machine.code.used_classes import upgraded_argument_classes
 from rayraft.machine.code.variables import VariableKey
 from rayraft.machine.disk.rows import CURRENT, RowStore
 from rayraft.machine.instance import Instance
+from rayraft.machine.pickling.fidelity.losses import LossCounts, describe_losses, not_rebuilt
 from rayraft.machine.pickling.recursion import (
     dump,
     dump_object,
+    dump_with_losses,
     dumps,
     save_to_bytes,
 )
-from rayraft.machine.pickling.state import object_state
+from rayraft.machine.pickling.state import object_state, saved_attributes
+from rayraft.machine.pickling.unpicklable import explain_unpickle_error
 from rayraft.machine.pickling.unpickling import (
     class_ids_in_pickle,
     class_names_in_pickle,
     load_object,
     loads,
 )
+from rayraft.machine.round_trips import lasting_losses, losses_in
 from rayraft.machine.sharding.moves.commands import Mover
 from rayraft.machine.sharding.rollout import Rollout, check_rollout, record_upgrade, rollout_of
 from rayraft.machine.user_code import UserCall
@@ -84,7 +91,7 @@ class Upgrades:
             )
         global_values = self._globals_for(loaded)
         with instance.rows.transaction(), instance.services.without_owner():
-            state = self.pickled_state()
+            state = self.pickled_state(loaded.cls)
             new, *aliases = migrate(
                 instance.cls, state, loaded, instance.rows.store_open_values, is_migrated=is_migrated
             )
@@ -139,13 +146,22 @@ class Upgrades:
             and rollout.has_migrated(self._instance.services.shard.number, self._instance.version)
         )
 
-    def pickled_state(self) -> bytes:
+    def pickled_state(self, new_class: type = object) -> bytes:
         """Return the object's state. Its DiskDicts refer to the rows, which this thread can then read."""
         CURRENT.rows = self._instance.rows
         try:
-            return dumps(None) if self._instance.is_blank else dump_object(self._instance.obj)
+            return dumps(None) if self._instance.is_blank else dump_for_upgrade(self._instance.obj, new_class)
         except Exception as error:
             raise UpgradeFailed(f"the state cannot be serialized, so it cannot be migrated: {error}") from error
+
+    def prepare(self, new_class: type) -> tuple[bytes, LossCounts]:
+        """Return the `pickled_state` for a dry run, and what that pickle does not preserve."""
+        instance = self._instance
+        CURRENT.rows = instance.rows
+        if not instance.is_blank:
+            with suppress(Exception):  # `pickled_state` finds another way, or reports it
+                return dump_with_losses(instance.obj)
+        return self.pickled_state(new_class), Counter()
 
     def pickled_timer_calls(self) -> list[tuple[str, bytes]]:
         """Return the method and the call of each pending timer whose arguments may contain objects."""
@@ -161,12 +177,17 @@ class Upgrades:
         return list_stored_classes(self._instance.loaded_class, classes)
 
     def dry_run(
-        self, state: bytes, packed: bytes, rows: RowStore | None = None, calls: list[tuple[str, bytes]] | None = None
+        self,
+        state: bytes,
+        packed: bytes,
+        rows: RowStore | None = None,
+        calls: list[tuple[str, bytes]] | None = None,
+        losses: LossCounts | None = None,
     ) -> None:
         """Dry-run an upgrade on this node. Raise UpgradeFailed or ClassNotLoadable.
 
         With a `RowStore.scratch_copy` and the `pickled_timer_calls` from the same moment as ``state``, this is safe to
-        call from any thread.
+        call from any thread. ``losses`` are those from `prepare`.
         """
         instance = self._instance
         with UserCall(), dry_run(), (rows := rows or instance.rows.scratch_copy()).writable():
@@ -176,9 +197,35 @@ class Upgrades:
             check = CompatibilityCheck(instance.loaded_class, loaded)
             check.check_state(object_state(new), state)
             check.check_scheduled_calls(self.pickled_timer_calls() if calls is None else calls)
+            if not loaded.cls.__module__.startswith("rayraft."):
+                _check_losses(new, losses or Counter(), rows)
 
     def lost_classes(self, packed: bytes) -> list[str]:
         """Return the classes of stored objects whose modules were shipped with the old class, but not ``packed``."""
         old, new = shipped_sources(self._instance.cls), unpack_sources(unpack_class(packed).sources)
         names, stored = self._instance.load_packed_class(packed).names, class_names_in_pickle(self.pickled_state())
         return sorted(".".join(name) for name in stored if name[0] in old.keys() - new.keys() and not names.get(name))
+
+
+def _check_losses(new: Any, old_losses: LossCounts, rows: RowStore) -> None:
+    """Raise UpgradeFailed if copying the old state has lost something, or if no snapshot could preserve ``new``."""
+    cls = type(new)
+    refusal = f"the state cannot be migrated to {cls.__name__}, so nothing was changed"
+    try:
+        lasting = lasting_losses(new, Services(rows))
+    except (MemoryError, StorageError):
+        raise
+    except Exception as error:
+        raise UpgradeFailed(f"{refusal}: {explain_unpickle_error(cls, error)}") from error
+    if lasting:
+        raise UpgradeFailed(f"{refusal}: {describe_losses(lasting, cls)}")
+    if not old_losses or MIGRATE_HOOK in vars(cls):  # with a hook, the user has decided what becomes of the old state
+        return
+    omitted = attributes_of(new).keys() - saved_attributes(new).keys()
+    changed = not_rebuilt(old_losses, losses_in(new))
+    lost = Counter({(name, loss): count for (name, loss), count in changed.items() if name not in omitted})
+    if lost:
+        raise UpgradeFailed(
+            f"{refusal}: an upgrade pickles the object as a restart does, and {describe_losses(lost, cls)}. If the new "
+            f"class needs only a copy of that value, add this to it:\n\n{generate_migration_hook(cls, [])}\n"
+        )

@@ -14,6 +14,7 @@ from rayraft.machine.code.classes import pack_class
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.sharding.moves.commands import DECIDE_MOVE
 from rayraft.machine.sharding.routes import slot_for_key
+from rayraft.machine.wire.requests import WHOLE_STATE_RULES
 from rayraft.sharding import resharding
 from rayraft.testing import Sandbox
 from tests.machine.support import ask, restored, run, saved
@@ -144,12 +145,25 @@ def test_constructor_attributes_reach_the_replicas() -> None:
         assert store.audit() == (1, ["a"])
 
 
-@pytest.mark.parametrize("lock", [threading.Lock(), ctypes.pointer(ctypes.c_int())])
-def test_unpicklable_attribute_is_omitted_with_a_warning(lock: Any, caplog: pytest.LogCaptureFixture) -> None:
+def test_attribute_with_a_lock_survives_a_rollback_an_upgrade_and_a_snapshot() -> None:
     machine = used()
-    machine._object.lock = lock
-    assert ask(restored(Audited, saved(machine)), "audit") == (1, ["a"])
-    assert "the unpicklable attribute 'lock'" in caplog.text
+    machine._object.stats = {"lock": threading.Lock(), "hits": 1}
+    with pytest.raises(ZeroDivisionError):
+        run(machine, "fail", "b")
+    run(machine, UPGRADE_COMMAND, 0, pack_class(Migrated))
+    stats = restored(Audited, saved(machine))._object.stats
+    assert (stats["hits"], stats["lock"].locked()) == (1, False)
+
+
+def test_log_of_the_last_release_replays_without_an_attribute_that_holds_a_lock(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(APPLY_CONTEXT, "rules", WHOLE_STATE_RULES - 1)
+    machine = used()
+    machine._object.stats = {"lock": threading.Lock()}
+    with pytest.raises(ZeroDivisionError):
+        run(machine, "fail", "b")
+    assert (hasattr(machine._object, "stats"), ask(machine, "audit")) == (False, (1, ["a"]))
 
 
 class Explicit(Audited):
@@ -161,12 +175,16 @@ class Explicit(Audited):
         super().__setstate__(keys)
 
 
-def test_own_getstate_fails_the_snapshot_instead_of_omitting_an_attribute() -> None:
-    machine = restored(Explicit, saved(used(Explicit)))
-    assert (ask(machine, "audit"), ask(machine, "scan")) == ((1, ["a"]), [("a", 1)])
-    machine._object.log.append(threading.Lock())
-    with pytest.raises(TypeError, match="cannot pickle"):
+def test_unpicklable_attribute_fails_the_snapshot_until_an_upgrade_omits_it() -> None:
+    machine = used()
+    machine._object.pointer = ctypes.pointer(ctypes.c_int())
+    with pytest.raises(TypeError, match=r"the attribute 'pointer' of Audited cannot be pickled.*__getstate__"):
         saved(machine)
+    with pytest.raises(rayraft.UpgradeFailed, match="cannot be serialized"):
+        run(machine, UPGRADE_COMMAND, 0, pack_class(Rebuilt))
+    run(machine, UPGRADE_COMMAND, 0, pack_class(Explicit))
+    machine = restored(Audited, saved(machine))
+    assert (ask(machine, "audit"), ask(machine, "scan")) == ((1, ["a"]), [("a", 1)])
 
 
 def test_log_of_an_earlier_release_replays_without_them(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -41,6 +41,9 @@ class LocalRuntime:
     def address(self) -> str:
         return "127.0.0.1"
 
+    def was_restarted(self) -> bool:
+        return False
+
     def find(self, group: str, node: NodeId) -> RaftLoop:
         return self._loops[node]
 

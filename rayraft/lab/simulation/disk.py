@@ -15,6 +15,7 @@ from rayraft.lab.simulation.network import Scheduler
 from rayraft.raft.membership import decode_configuration
 from rayraft.raft.types import Configuration, Entry, HardState, NodeId, SnapshotMeta
 from rayraft.replica.snapshots.snapshotter import SnapshotNotSaved
+from rayraft.replica.snapshots.trial_load import TrialLoad
 from rayraft.storage.log.invariants import last_write_to_keep
 from rayraft.storage.log.records import HARD_STATE, BadRecord, entry_key, pack, unpack
 from rayraft.storage.memory import MemoryLogStore, MemorySnapshotStore, UndoRecord
@@ -305,9 +306,13 @@ class DelayedSnapshotter:
     def would_pause_long(self) -> bool:
         return False
 
-    def begin(self, meta: SnapshotMeta, save: Callable[[BinaryIO], None], pause: object) -> None:
+    def begin(
+        self, meta: SnapshotMeta, save: Callable[[BinaryIO], None], pause: object, trial: TrialLoad | None = None
+    ) -> None:
         stream = io.BytesIO()
         save(stream)
+        if trial is not None:
+            trial(io.BytesIO(stream.getvalue()))
         self._pending_save = (self.scheduler.now + self.delay, meta, stream.getvalue())
 
     def poll(self) -> SnapshotMeta | None:

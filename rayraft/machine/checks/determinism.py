@@ -37,6 +37,7 @@ from rayraft.machine.pickling.by_value import pickle_with_visitor
 from rayraft.machine.pickling.recursion import save_to_bytes, set_recursion_headroom
 from rayraft.machine.pickling.state import RollbackFailed
 from rayraft.machine.replicated import ReplicatedMachine
+from rayraft.machine.snapshots import StateNotPreserved
 from rayraft.machine.user_class import unwrap_user_class
 from rayraft.machine.wire.requests import (
     LATEST_RULES,
@@ -246,6 +247,8 @@ def check_determinism(
                 originals = {name: value for name, value in class_state.original_values.items() if name in changed}
                 raise StateDiverged(class_state_message(machine, originals))
         _check_round_trips(build(), planned)
+    except StateNotPreserved as error:
+        raise StateDiverged(str(error)) from None
     finally:  # leave the caller's process unchanged
         sys.setrecursionlimit(limit)
         class_state.restore_attributes({})
@@ -342,13 +345,10 @@ def _check_round_trips(machine: ObjectMachine, calls: list[Call]) -> None:
     for number, (call, plain, restored) in enumerate(runs, 1):
         digests = {name: {plain.get(name), restored.get(name)} for name in plain | restored}
         if changed := [name for name, found in digests.items() if len(found) > 1 and _VARIES not in found]:
-            advice = "; ".join(machine.snapshots.losses.messages) or (
-                "look for code that depends on the order of a set, on an object's identity, or on what __getstate__ "
-                "omits"
-            )
             raise StateDiverged(
                 f"call {number} of {len(calls)}, {describe_command(encode_call(*call))}, behaves differently after the "
-                f"object is restored from a snapshot (in {', '.join(changed)}): {advice}"
+                f"object is restored from a snapshot (in {', '.join(changed)}): look for code that depends on the "
+                "order of a set, on an object's identity, or on what __getstate__ omits"
             )
 
 

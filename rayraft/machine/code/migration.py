@@ -38,8 +38,9 @@ from rayraft.machine.pickling.by_value import pickle_with_visitor
 from rayraft.machine.pickling.fidelity.identity import Owner
 from rayraft.machine.pickling.locks import is_lock_class, reduce_lock, saves_locks
 from rayraft.machine.pickling.recursion import dump_object, dumping_state
-from rayraft.machine.pickling.state import added_attributes, object_from_state, object_state
+from rayraft.machine.pickling.state import added_attributes, has_custom_state, object_from_state, object_state
 from rayraft.machine.pickling.unpickling import loads
+from rayraft.machine.wire.requests import WHOLE_STATE_RULES
 
 MIGRATE_HOOK = "__rayraft_migrate__"  # a class method that builds the new object from the old one
 
@@ -74,7 +75,7 @@ def new_attributes(old: Any, loaded: LoadedClass, founding: bytes) -> NewAttribu
     try:
         state, owner = object_state(old), Owner(cls)
         if hasattr(cls, "__setstate__"):  # it may mutate its argument
-            state = owner.load(loads, dump_object(old), loaded.names)
+            state = owner.load(loads, dump_for_upgrade(old, cls), loaded.names)
         carried = owner.build(state)
     except MemoryError:
         raise
@@ -150,6 +151,24 @@ def _renamed_error(cls: type, added: Sequence[str], dropped: Sequence[str]) -> U
     )
 
 
+def dump_for_upgrade(old: Any, cls: type) -> bytes:
+    """Pickle the state of ``old`` for an upgrade to ``cls``.
+
+    If that fails, let the ``__getstate__`` of ``cls`` choose the state, so that an upgrade can omit what is in the way.
+    """
+    try:
+        return dump_object(old)
+    except MemoryError:
+        raise
+    except Exception:
+        if APPLY_CONTEXT.predates(WHOLE_STATE_RULES) or not has_custom_state(cls):
+            raise
+    stand_in: Any = object.__new__(cls)
+    for name, value in attributes_of(old).items():
+        set_attribute(stand_in, name, value)
+    return dump_object(stand_in, old)
+
+
 def _constructor_attributes(loaded: LoadedClass, founding: bytes, old: Any) -> tuple[dict[str, Any], set[str]]:
     """Return the attributes of a new instance, and the names of those that survive a snapshot."""
     try:
@@ -209,7 +228,8 @@ def migrate(
             for name, value in loads(loaded.values, loaded.names).items() if loaded.values else ():
                 set_attribute(new, name, value)
         store_values()
-        _check_picklable(object_state(new), loaded)  # otherwise no snapshot could ever be saved again
+        added = {} if APPLY_CONTEXT.predates(WHOLE_STATE_RULES) else added_attributes(new)
+        _check_picklable((object_state(new), added), loaded)  # otherwise no snapshot could ever be saved again
     except (ImportError, MemoryError) as error:  # the problem may be specific to this node
         raise not_loadable_error(
             f"the state cannot be migrated to {qualified_class_name(loaded.cls)}", error

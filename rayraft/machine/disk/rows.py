@@ -74,9 +74,16 @@ class RowEngine(Protocol):
         """Return an engine that always has the current rows, and is always too busy to write."""
 
 
+class EngineDetached(StorageError):
+    """A forked child has tried to use the database. The same work may succeed in the node's process."""
+
+
 class _DetachedEngine:
+    def frozen_copy(self) -> _DetachedEngine:
+        return self
+
     def __getattr__(self, name: str) -> Any:
-        raise StorageError("a forked child cannot use the database")
+        raise EngineDetached("a forked child cannot use the database")
 
 
 class RowFault(BaseException):
@@ -214,7 +221,7 @@ class RowStore:
         if self.fault is not None:
             raise self.fault
 
-    def _failed(self, error: StorageError) -> RowFault:
+    def record_fault(self, error: StorageError) -> RowFault:
         """Remember the engine's first failure, and return the exception that unwinds the running method."""
         if self.fault is None:
             self.fault = error
@@ -279,7 +286,7 @@ class RowStore:
         try:
             return self.engine.get(key)
         except StorageError as error:
-            raise self._failed(error) from error
+            raise self.record_fault(error) from error
 
     def get_many(self, keys: list[bytes]) -> Sequence[bytes | None]:
         """Like `get` for each key, with one request to the engine."""
@@ -288,7 +295,7 @@ class RowStore:
         try:
             stored = self.engine.get_many(keys)
         except StorageError as error:
-            raise self._failed(error) from error
+            raise self.record_fault(error) from error
         if not self._buffer:
             return stored
         return list(map(self._buffer.get, keys, stored))  # each stored row is the default for its key
@@ -361,7 +368,7 @@ class RowStore:
                 self.engine.wait_until_idle(MAX_WAIT_SECONDS)
                 self.flush()
         except StorageError as error:
-            raise self._failed(error) from error
+            raise self.record_fault(error) from error
 
     def flush(self) -> bool:
         """Move the buffer to the engine unless that is busy, and return whether it was moved. Raises a StorageError."""
@@ -396,7 +403,7 @@ class RowStore:
             try:
                 stored, engine_has_more = self.engine.scan(low, high, reverse, limit, with_values)
             except StorageError as error:
-                raise self._failed(error) from error
+                raise self.record_fault(error) from error
         if self._sorted_keys is None:
             self._sorted_keys = SortedList(self._buffer)
         keys_in_range = self._sorted_keys.irange(low, high, inclusive=(True, False), reverse=reverse)
@@ -541,7 +548,8 @@ class RowStore:
 
     def detach_engine(self) -> None:
         """Make every use of the engine a fault. A forked child has neither its files nor its threads."""
-        self.engine = cast(RowEngine, _DetachedEngine())
+        if self.engine is not None:
+            self.engine = cast(RowEngine, _DetachedEngine())
 
     def scratch_copy(self) -> RowStore:
         """Return a copy for another thread. Changes to it stay in memory."""

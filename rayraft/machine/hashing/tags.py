@@ -20,6 +20,7 @@ UNTAGGED = ""  # rayraft's own classes, and logged digests that predate tags
 # Replaces `UNTAGGED` for a state with enum members, because untagged digests in old logs may hash them by name.
 ENUMS_TAG = f"{DIGEST_SCHEME}:enums"
 FOREIGN_ROWS = "+foreign-rows"  # the suffix of a tag if stored rows were hashed under another tag
+CORRECTED = "+corrected"  # in a tag if a corrected class has loaded the state, which it may have changed
 HAS_ENUMS = 2  # a flag in the last byte of a `tagged_digest`
 
 

@@ -17,7 +17,7 @@ import cloudpickle
 
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.pickling.fidelity.subclasses import PICKLING_HOOKS, overrides
-from rayraft.machine.wire.requests import ACTOR_RULES
+from rayraft.machine.wire.requests import ACTOR_RULES, WHOLE_STATE_RULES
 
 TIMER_ADVICE = "For background work, call rayraft.after(seconds, self.method) from a command, and again in that method"
 _WAITING = "A command cannot block. Keep {} and wait with @rayraft.command(when=lambda self: {})"
@@ -39,8 +39,9 @@ _FACTORIES: dict[int, Any] = {id(type(make())): make for make in (_thread.alloca
 
 
 def saves_locks(cls: type) -> bool:
-    """Return whether the state of ``cls`` may hold locks. A `KeyValue` subclass omits such attributes instead."""
-    return not hasattr(cls, "__rayraft_keys__") and not APPLY_CONTEXT.predates(ACTOR_RULES)
+    """Return whether the state of ``cls`` may hold locks. Only the commands of an older log cannot save them."""
+    is_key_value = hasattr(cls, "__rayraft_keys__")
+    return not APPLY_CONTEXT.predates(WHOLE_STATE_RULES if is_key_value else ACTOR_RULES)
 
 
 def is_lock_class(cls: type) -> bool:

@@ -25,10 +25,10 @@ import cloudpickle
 
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.pickling.fidelity.identity import with_added_attributes
-from rayraft.machine.pickling.fidelity.losses import Losses
+from rayraft.machine.pickling.fidelity.losses import LossCounts, Losses
 from rayraft.machine.pickling.fidelity.reducer import Reduce, code_reducer, state_reducer
 from rayraft.machine.pickling.state import added_attributes, object_state
-from rayraft.machine.wire.requests import SUBCLASS_RULES
+from rayraft.machine.wire.requests import SUBCLASS_RULES, WHOLE_STATE_RULES
 from rayraft.util.per_process import per_process_lock
 from rayraft.util.portability import IS_WINDOWS
 
@@ -112,24 +112,27 @@ def use_compact_pickle_memo() -> Iterator[None]:
         _thread_state.compact = False
 
 
-def dump(value: Any, stream: BinaryIO, owners: Sequence[Any] = (), limit: int = sys.maxsize) -> Losses:
+def dump(
+    value: Any,
+    stream: BinaryIO,
+    owners: Sequence[Any] = (),
+    limit: int = sys.maxsize,
+    wrap: Callable[[Reduce], Reduce] = lambda reduce: reduce,
+) -> Losses:
     """Pickle a node's state. If that fails with `is_recursion_error`, retry in `with_deep_stack`.
 
     References to ``owners`` load as the object that gets the state (`Owner`). ``limit`` is the most bytes that
-    ``stream`` accepts. The trial passes, which do not write to it, raise at that size too.
+    ``stream`` accepts. The trial passes, which do not write to it, raise at that size too. See
+    `dump_faithfully` for ``wrap``.
     """
     with dumping_state():
         # The first owner is the object itself. Its class may have added attributes that its base class does not save.
         added = added_attributes(owners[0]) if owners else {}
-        if not added or APPLY_CONTEXT.predates(SUBCLASS_RULES):  # an older entry must replay without them
-            return dump_faithfully(value, stream, owners, limit)
-        # Leave out each one that cannot be pickled. Failing, or saving a part of it, would break a subclass that
-        # creates a resource whenever its attribute is missing.
-        kept = {name: each for name, each in added.items() if _is_picklable(each, owners, limit)}
-        losses = dump_faithfully(with_added_attributes(value, kept), stream, owners, limit)
-        for name in added.keys() - kept.keys():
-            losses.add(added[name], f"the unpicklable attribute {name!r}")
-        return losses
+        if APPLY_CONTEXT.predates(SUBCLASS_RULES):  # these entries must replay without them
+            added = {}
+        elif APPLY_CONTEXT.predates(WHOLE_STATE_RULES):  # and these without the ones that cannot be pickled
+            added = {name: each for name, each in added.items() if _is_picklable(each, owners, limit)}
+        return dump_faithfully(with_added_attributes(value, added), stream, owners, limit, wrap)
 
 
 def _is_picklable(value: Any, owners: Sequence[Any], limit: int) -> bool:
@@ -247,6 +250,17 @@ def dumps(value: Any) -> bytes:
 def dump_object(obj: Any, *aliases: Any) -> bytes:
     """Pickle an object's state for `load_object`. References to ``aliases`` become references to the object."""
     return save_to_bytes(lambda stream: dump(object_state(obj), stream, (obj, *aliases)))
+
+
+def dump_with_losses(obj: Any, wrap: Callable[[Reduce], Reduce] = lambda reduce: reduce) -> tuple[bytes, LossCounts]:
+    """Like `dump_object`, but also return what the pickle does not preserve."""
+
+    def work() -> tuple[bytes, LossCounts]:
+        stream = io.BytesIO()
+        losses = dump(object_state(obj), stream, (obj,), wrap=wrap)
+        return stream.getvalue(), losses.by_attribute(obj)
+
+    return with_deep_stack(work)
 
 
 def dump_with_substitutes(obj: Any, substitute: Callable[[Any], Any]) -> bytes:

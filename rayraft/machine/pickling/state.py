@@ -33,12 +33,17 @@ def object_from_state(cls: type, state: Any, blank: Any = None, added: Mapping[s
             set_attribute(obj, name, value)
     if state is not None and hasattr(cls, "__setstate__"):  # an empty instance's ``__getattr__`` may recurse
         obj.__setstate__(state)
-        return obj
+    else:
+        set_plain_state(obj, state)
+    return obj
+
+
+def set_plain_state(obj: Any, state: Any) -> None:
+    """Set the attributes and slots in ``state``, as pickle does for a class without ``__setstate__``."""
     attributes, slots = _split_state(state)
     getattr(obj, "__dict__", {}).update(attributes or {})
     for name, value in (slots or {}).items():
         setattr(obj, name, value)
-    return obj
 
 
 def object_state(obj: Any) -> Any:
@@ -61,6 +66,14 @@ def added_attributes(obj: Any) -> dict[str, Any]:
         return {}
     omitted = _STORE_ATTRIBUTES | query_only_cached_properties(cls)
     return {name: value for name, value in attributes_of(obj).items() if name not in omitted}
+
+
+def saved_attributes(obj: Any) -> dict[str, Any]:
+    """Return the attributes that a snapshot holds, by name, or all of them if ``__getstate__`` hides their names."""
+    if saves_added_attributes(type(obj)):
+        return attributes_of(obj)
+    named = state_attributes(object_state(obj))
+    return attributes_of(obj) if named is None else named
 
 
 @cache_per_class

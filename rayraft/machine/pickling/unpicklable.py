@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import traceback
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, TypeAlias
@@ -12,13 +13,14 @@ from rayraft.machine.code.functions import closure_values, underlying_functions,
 from rayraft.machine.pickling.by_value import pickle_with_visitor
 from rayraft.machine.pickling.locks import reduce_lock, replacement_for, saves_locks
 from rayraft.machine.pickling.recursion import dumping_state, is_recursion_error, nesting_depth
-from rayraft.machine.pickling.state import object_state, state_attributes
+from rayraft.machine.pickling.state import added_attributes, object_state, state_attributes
 
 _GENERAL_ADVICE = (
     "Create it inside the method that needs it, or omit it in __getstate__ and recreate it in __setstate__"
 )
 _MAX_DEPTH = 20
 _MAX_KEY_CHARS = 40
+_MAX_ERROR_CHARS = 500
 _NamedChildValues: TypeAlias = Sequence[tuple[Any, Any]]  # (name, value) pairs
 
 
@@ -62,7 +64,8 @@ def explain_pickle_error(obj: Any, error: Exception) -> str:
     """Explain why pickling the state of ``obj`` raised ``error``, and how to fix it."""
     try:
         with dumping_state():
-            attribute = _first_unpicklable(list((state_attributes(object_state(obj)) or {}).items()), type(obj))
+            attributes = added_attributes(obj) or state_attributes(object_state(obj)) or {}
+            attribute = _first_unpicklable(list(attributes.items()), type(obj))
             cause, advice = _locate_unpicklable(*attribute, type(obj)) if attribute else ("", "")
         what = f"the attribute {attribute[0]!r}" if attribute else "the state"
     except Exception:  # `__getstate__` raised, and `error` explains why
@@ -75,6 +78,18 @@ def explain_pickle_error(obj: Any, error: Exception) -> str:
     return (
         f"{what} of {type(obj).__name__} cannot be pickled ({cause or error}), so no snapshot can be saved. "
         f"{advice or _GENERAL_ADVICE}"
+    )
+
+
+def explain_unpickle_error(cls: type, error: BaseException) -> str:
+    """Explain that loading a pickled state of ``cls`` raised ``error``, and how to fix it."""
+    functions = [frame.f_code.co_name for frame, _ in traceback.walk_tb(error.__traceback__)]
+    hooks = [name for name in functions if name.startswith("__") and name != "__exit__"]
+    where = f", in {hooks[-1]}" if hooks else ""
+    return (
+        f"the state of {cls.__name__} can be pickled but not unpickled ({type(error).__name__}: "
+        f"{error!s:.{_MAX_ERROR_CHARS}}{where}). Upgrade to a class in which that code is corrected, or remove the "
+        "value with a command that is not atomic"
     )
 
 

@@ -43,6 +43,8 @@ ISOLATION_RULES = 5  # a shard refuses and reverts a command that uses a `by_key
 GLOBAL_RULES = 5  # an upgrade keeps the globals that commands have changed
 AMBIENT_RULES = 5  # clocks and random sources answer from the entry, and a command cannot submit Ray work
 DEFINITION_RULES = 5  # a group stores each script class in arguments once, and refuses other definitions of it
+WHOLE_STATE_RULES = 5  # a `KeyValue` subclass keeps all attributes, and an upgrade may omit unpicklable ones
+SAFE_ROLLBACK_RULES = 5  # an atomic command is refused if its rollback would fail or change the state
 LATEST_RULES = 5
 RequestKey: TypeAlias = tuple[int, int]  # (session, number)
 

@@ -18,7 +18,7 @@ from rayraft.ray.spec import NodeSpec
 from rayraft.replica.replica import Replica
 from rayraft.replica.snapshots.checkpointer import Checkpointer
 from rayraft.replica.snapshots.snapshotter import RetryWithoutFork, SnapshotNotSaved
-from rayraft.replica.snapshots.trial_load import save_with_trial_load
+from rayraft.replica.snapshots.trial_load import trial_for
 from rayraft.sharding.layout import known_shard_count
 from rayraft.storage.backup import BackupHeader
 from rayraft.storage.snapshot.file_store import FileSnapshotStore
@@ -85,8 +85,8 @@ class BackupSource:
         # A shard number in the name tells every version that the file is only a part of the object.
         is_first_of_several = known_shard_count(replica.machine.services.shard) > 1
         self._group = shard_name(object_name_of(self._spec.group), 0) if is_first_of_several else self._spec.group
-        save = save_with_trial_load(replica.machine, replica.machine.backup_view())
-        self._snapshotter.begin(meta, save, replica.apply_pause.at(index))
+        save = replica.machine.backup_view()
+        self._snapshotter.begin(meta, save, replica.apply_pause.at(index), trial_for(replica.machine))
         return meta
 
     def header(self, ticket: str) -> BackupHeader | None:

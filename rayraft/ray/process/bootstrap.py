@@ -144,8 +144,8 @@ class Bootstrap:
         return self._if_formatted(lambda: self._disk.change_unsealed(prepare))
 
     def initial_state_warnings(self) -> list[str]:
-        """Return what the saved initial state does not preserve."""
-        return [] if self._machine is None else self._machine.snapshots.losses.messages
+        """Return the warnings about the initial object."""
+        return [] if self._machine is None else self._machine.snapshots.warnings
 
     def read_initial_state(self, offset: int) -> bytes:
         return initial_state.read_chunk(self._disk.path, offset)
@@ -155,6 +155,11 @@ class Bootstrap:
         return self._if_formatted(lambda: self._disk.change_unsealed(initial_state.install))
 
     # --- from a backup or an archive ----------------------------------------------------------------------------------
+
+    def offer_class(self, given: bytes) -> None:
+        """Let the class passed to `start` or `restore` load the state, in case the stored class cannot."""
+        if self._machine is not None:
+            self._machine.snapshots.given_class = lambda: given
 
     def planted(self, meta: SnapshotMeta, seed: ArchiveSeed | None = None) -> NodeReport:
         """Finish seeding: make the stored backup the snapshot that the log starts from, or download ``seed``."""

@@ -142,10 +142,19 @@ class NodeLifecycle:
                 if self.disk.spec.launch:
                     record_previous_holder(self.disk.spec.directory, has_exited)
                 with self._holding_lease():
-                    loop = self._open_log(identity, self.disk.load_machine(identity), create=False)
+                    loop = self._open_log(identity, self._load_machine(identity), create=False)
                 self._serve(loop, identity)
         except Exception as error:
             self.fail(error)
+
+    def _load_machine(self, identity: Identity) -> NodeMachine:
+        """Return a blank machine of the stored class. If it cannot load its state, the caller's class may."""
+        given = self.disk.spec.machine
+        machine = self.disk.load_machine(identity)
+        if given != self.disk.spec.machine:
+            # By the time of a restart, the group may have been upgraded to a newer class than the caller's.
+            machine.snapshots.given_class = lambda: b"" if self._runtime.was_restarted() else given
+        return machine
 
     def _open_log(self, identity: Identity, machine: NodeMachine, *, create: bool) -> RaftLoop:
         try:

@@ -34,6 +34,10 @@ class Runtime(Protocol):
         """Return the address at which other nodes and clients reach this machine."""
         ...
 
+    def was_restarted(self) -> bool:
+        """Return whether this process replaces an earlier one that had the same `NodeSpec`."""
+        ...
+
     def find(self, group: str, node: NodeId) -> Any:
         """Look up a node's actor on the Ray head. Raises ValueError if it does not exist."""
         ...
@@ -67,6 +71,14 @@ class Runtime(Protocol):
         ...
 
 
+def was_actor_restarted() -> bool:
+    """Return whether this process is an actor that Ray has restarted."""
+    if not ray.is_initialized():
+        return False
+    context = ray.get_runtime_context()
+    return context.get_actor_id() is not None and bool(context.was_current_actor_reconstructed)
+
+
 class RayRuntime:
     """The runtime of a node that runs in a Ray worker process."""
 
@@ -78,6 +90,9 @@ class RayRuntime:
 
     def address(self) -> str:
         return str(ray.util.get_node_ip_address())
+
+    def was_restarted(self) -> bool:
+        return was_actor_restarted()
 
     def find(self, group: str, node: NodeId) -> Any:
         return prefetch_address(node_handle(group, node))

@@ -23,6 +23,7 @@ from rayraft.machine.code.fingerprint import Code
 from rayraft.machine.code.initial_arguments import plain_arguments
 from rayraft.machine.code.migration import NewAttributes, new_attributes
 from rayraft.machine.disk.rows import RowStore, current_rows
+from rayraft.machine.pickling.fidelity.losses import LossCounts
 from rayraft.machine.pickling.unpickling import loads_call
 from rayraft.machine.user_code import UserCall
 from rayraft.machine.wire.requests import Status, reply
@@ -88,6 +89,7 @@ class NodeService:
         self.stop = self.lifecycle.stop
         self.format = self._bootstrap.format
         self.plant = self._bootstrap.plant
+        self.offer_class = self._bootstrap.offer_class
         self.planted = self._bootstrap.planted
         self.join = self._bootstrap.join
         self.holds_restored_state = self._bootstrap.holds_restored_state
@@ -231,11 +233,11 @@ class NodeService:
         machine = self.lifecycle.state_machine()
         stores = self._disk.identity is None or self._disk.spec.node_id not in self._disk.identity.witnesses
 
-        def between_turns(_: Replica) -> tuple[bytes, RowStore, list[tuple[str, bytes]], int]:
-            if stores:  # on this thread, because the new modules become importable and no other thread may see them
-                load_class(packed, machine.cls)
+        def between_turns(_: Replica) -> tuple[bytes, LossCounts, RowStore, list[tuple[str, bytes]], int]:
+            # On this thread, because the new modules become importable and no other thread may see them.
+            new_class = load_class(packed, machine.cls).cls if stores else machine.cls
             return (
-                machine.upgrades.pickled_state(),
+                *machine.upgrades.prepare(new_class),
                 machine.rows.scratch_copy(),
                 machine.upgrades.pickled_timer_calls(),
                 machine.version,
@@ -243,10 +245,11 @@ class NodeService:
 
         if stores:
             self._check_memory_for_upgrade(0)
-        state, rows, calls, version = self._run_when_state_is_idle(between_turns)
+        state, losses, rows, calls, version = self._run_when_state_is_idle(between_turns)
         if stores:
             self._check_memory_for_upgrade(len(state))
-            machine.upgrades.dry_run(state, packed, rows, calls)
+            machine.upgrades.dry_run(state, packed, rows, calls, losses)
+        machine.snapshots.given_class = bytes  # the class passed to `start` may be older than the new one
         self._disk.record_upgrade()
         return int(version)
 

@@ -35,6 +35,7 @@ from rayraft.ray.admin.cluster import Cluster
 from rayraft.ray.admin.deadlines import deadline_extended, independent_deadline, poll, seconds_left
 from rayraft.ray.admin.notices import announce
 from rayraft.ray.discovery.names import SHARD_DIRECTORY_PREFIX, is_shard, list_groups, shard_number_of
+from rayraft.ray.dispatch import call_node
 from rayraft.ray.machines.disk_survey import Disk, DiskKind, DiskSurvey
 from rayraft.ray.machines.survey_tasks import set_disk_aside_remotely
 from rayraft.ray.spec import ArchiveSeed
@@ -100,7 +101,7 @@ def prepare_launch(group: StoppedGroup, action: StartAction) -> tuple[StartOptio
     point, cluster_id = point_of(chain.url, head), _successor_id(options, head, age)
     options = _with_recorded_settings(options, head)
     restoring = _with_archived_class(replace(options, ancestors=(*head.ancestors, head.cluster_id)), chain, point)
-    seed = partial(_take_over_and_restore, restoring, chain, head, cluster_id)
+    seed = partial(_take_over_and_restore, options, chain, head, cluster_id)
     return replace(restoring, seed_disks=seed, cluster_id=cluster_id), _set_aside(options, own, disks)
 
 
@@ -180,8 +181,8 @@ def _plan_clone(options: StartOptions, url: str) -> StartOptions:
     head, point = chosen_point(chain, options.restore_at)
     if is_shard(options.name):
         check_shard_number(url, head, shard_number_of(options.name))
-    options = _with_archived_class(replace(options, ancestors=(*head.ancestors, head.cluster_id)), chain, point)
     seed = partial(_restore_nodes, options, ArchiveSeed(url, point, closing_entry(point, None)))
+    options = _with_archived_class(replace(options, ancestors=(*head.ancestors, head.cluster_id)), chain, point)
     return replace(options, seed_disks=seed, cluster_id=_successor_id(options, head))
 
 
@@ -200,8 +201,17 @@ def _take_over_and_restore(
     return _restore_nodes(options, ArchiveSeed(chain.url, point, closing), cluster)
 
 
+def offer_class(cluster: Cluster, given: bytes) -> None:
+    """Send the caller's class to the nodes of a restore, in case the stored class cannot load the stored state.
+
+    Errors are ignored, because the next step reports a node that has failed, and most restores do not need the class.
+    """
+    gather({node: call_node(cluster.actor(node), "offer_class", given) for node in cluster.nodes})
+
+
 def _restore_nodes(options: StartOptions, seed: ArchiveSeed, cluster: Cluster) -> RestorePoint:
-    """Make every node download the point from the store."""
+    """Make every node download the point from the store. ``options`` has the caller's class."""
+    offer_class(cluster, options.spec_template.machine)
     meta = SnapshotMeta(configuration=options.initial_configuration)
     with deadline_extended(), independent_deadline(MAX_RESTORE_SECONDS):
         reports = gather({node: cluster.actor(node).planted.remote(meta, seed) for node in cluster.nodes})

@@ -42,7 +42,7 @@ from rayraft.ray.sharding.backups import backup_files, verify_complete
 from rayraft.ray.sharding.cluster import check_routes, check_shard_count
 from rayraft.ray.sharding.object_cluster import find_object
 from rayraft.ray.spec import NodeReport
-from rayraft.ray.startup.archived import is_sharded_archive
+from rayraft.ray.startup.archived import is_sharded_archive, offer_class
 from rayraft.ray.startup.initial_class import class_to_restore, is_built_in, open_initial_class
 from rayraft.ray.startup.options import StartOptions, check_arguments
 from rayraft.ray.startup.predecessors import newest_predecessor_time, record_restore
@@ -193,6 +193,8 @@ def _restore_backup(
     check_restored_arguments(header.machine, machine, args, kwargs or {})
 
     def plant(cluster: Cluster) -> None:
+        if given is not None:
+            offer_class(cluster, given.spec_template.machine)
         _seed_nodes(cluster, files[shard_number_of(cluster.name)], options.initial_configuration)
 
     if sharded:

@@ -16,6 +16,7 @@ from rayraft.replica.snapshots.snapshotter import (
     SnapshotNotSaved,
     snapshot_not_saved_error,
 )
+from rayraft.replica.snapshots.trial_load import TrialLoad
 from rayraft.storage.files import remove_in_background
 from rayraft.storage.snapshot.file_store import FileSnapshotStore
 from rayraft.storage.state.state_db import StateDatabase
@@ -60,16 +61,16 @@ class Checkpointer:
         """RocksDB's buffers make the process look like a large state, but they are not saved during the pause."""
         return not (self._has_little_in_memory and self._database.has_files) and self._memory.would_pause_long()
 
-    def begin(self, meta: SnapshotMeta, save: SaveStateCallback, pause: Pause) -> None:
+    def begin(self, meta: SnapshotMeta, save: SaveStateCallback, pause: Pause, trial: TrialLoad | None = None) -> None:
         if not self._database.has_files:
-            self._memory.begin(meta, save, pause)
+            self._memory.begin(meta, save, pause, trial)
             return
         try:
             staging = self._store.new_staging_directory()
             self._staging_store = FileSnapshotStore(staging)
         except Exception as error:
             raise SnapshotNotSaved(snapshot_not_saved_error(meta, str(error))) from error
-        self._memory.begin(meta, save, pause, self._staging_store)
+        self._memory.begin(meta, save, pause, trial, self._staging_store)
         self._staging, self._meta, self._saved_memory, self._is_committing = staging, meta, None, False
         known = self._database.known_files  # the database may be replaced before the commit
         self._known_files = dict(known) if self._is_backup else known  # a slow backup would forget newer files

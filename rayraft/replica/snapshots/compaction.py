@@ -21,7 +21,7 @@ from rayraft.replica.memory.heap import collect_all
 from rayraft.replica.memory.pausing import ApplyPause
 from rayraft.replica.snapshots.snapshotter import RetryWithoutFork, SnapshotNotSaved, Snapshotter
 from rayraft.replica.snapshots.transfer import SnapshotSender
-from rayraft.replica.snapshots.trial_load import save_with_trial_load
+from rayraft.replica.snapshots.trial_load import trial_for
 from rayraft.replica.status import Counters
 from rayraft.storage.protocol import LogStore, SnapshotStore
 
@@ -36,8 +36,8 @@ class Compaction:
     replicas' states to be compared. Finally it is *recorded* in the log store, as the start of the log. A snapshot is
     *due* once the *interval* since the last one has enough entries or bytes. A *halted* node has no usable state.
 
-    1. Entries are deleted only after a later snapshot is durable and recorded in the log store. Only then is the
-       previous snapshot deleted.
+    1. Entries are deleted only after a later snapshot is durable, has passed its trial load, and is recorded in the
+       log store. Only then is the previous snapshot deleted.
     2. No snapshot is taken of a state that is known to be incorrect.
     3. If states are compared, a snapshot is recorded, and so becomes available to other nodes, only after a comparison
        at or after its index has confirmed this node's state (`DivergenceCheck.verified_index`). An incorrect state
@@ -297,8 +297,8 @@ class Compaction:
         # Keep some entries that the snapshot covers, so that a slightly lagging follower needs no snapshot.
         trailing_count = policy.trailing_entry_count(self._config, self._recent_entry_sizes)
         self._first_index_to_keep = index + 1 - trailing_count
-        save = save_with_trial_load(self._machine, self._machine.save)
-        self._snapshotter.begin(SnapshotMeta(index, term, configuration), save, self._apply_pause.at(index))
+        meta = SnapshotMeta(index, term, configuration)
+        self._snapshotter.begin(meta, self._machine.save, self._apply_pause.at(index), trial_for(self._machine))
 
     def _record_snapshot_if_verified(self) -> None:
         """Record the new snapshot in the log store once it is durable and matches the other replicas' state."""

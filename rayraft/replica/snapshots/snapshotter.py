@@ -7,9 +7,11 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import nullcontext
+from functools import partial
 from typing import TYPE_CHECKING, BinaryIO, Final, Protocol, cast
 
-from rayraft.machine.pickling.recursion import use_compact_pickle_memo, with_deep_stack
+from rayraft.machine.disk.rows import EngineDetached
+from rayraft.machine.pickling.recursion import save_to_bytes, use_compact_pickle_memo, with_deep_stack
 from rayraft.raft.types import SnapshotMeta
 from rayraft.replica.memory.forked import POLL_SECONDS, ChildFailed, ForkedChild, OutOfHeadroom, machine_wide_lock
 from rayraft.replica.memory.headroom import (
@@ -22,6 +24,13 @@ from rayraft.replica.memory.headroom import (
 )
 from rayraft.replica.memory.pausing import Pause, StateReaderThread
 from rayraft.replica.memory.state_reader import HANG_TIMEOUT_SECONDS, StateReader, WorkHung
+from rayraft.replica.snapshots.trial_load import (
+    TrialInconclusive,
+    TrialLacksMemory,
+    TrialLoad,
+    load_in_child,
+    load_in_process,
+)
 from rayraft.storage.protocol import SnapshotStore
 from rayraft.storage.snapshot.file_store import FileSnapshotStore
 
@@ -35,6 +44,7 @@ LARGE_STATE_BYTES = 64 << 20  # bytes; for a smaller state, a pause costs caller
 C_PICKLER_MEMORY_FRACTION: Final = 0.7
 # Bytes that a save may always allocate, since a small state causes no memory pressure.
 MIN_MEMORY_BUDGET_BYTES: Final = 16 << 20
+_NEEDS_NODE_PROCESS: Final = b"retry"  # the result of a child whose fork may have kept the snapshot from loading
 
 
 class SnapshotNotSaved(Exception):
@@ -42,7 +52,7 @@ class SnapshotNotSaved(Exception):
 
 
 class RetryWithoutFork(SnapshotNotSaved):
-    """The child process saving a snapshot ran low on memory. Retry now without forking, which needs less."""
+    """The child process saving a snapshot ran low on memory, or could not load it. Retry now without forking."""
 
 
 class Snapshotter(Protocol):
@@ -54,8 +64,8 @@ class Snapshotter(Protocol):
     def would_pause_long(self) -> bool:
         """Return whether a snapshot would now pause the node long enough to justify a leadership transfer."""
 
-    def begin(self, meta: SnapshotMeta, save: SaveStateCallback, pause: Pause) -> None:
-        """Start saving the current state."""
+    def begin(self, meta: SnapshotMeta, save: SaveStateCallback, pause: Pause, trial: TrialLoad | None = None) -> None:
+        """Start saving the current state. The snapshot is saved only if ``trial`` can load it."""
 
     def poll(self) -> SnapshotMeta | None:
         """Return the snapshot that has become durable since the last call, if any."""
@@ -77,9 +87,14 @@ class InlineSnapshotter:
     def would_pause_long(self) -> bool:
         return False
 
-    def begin(self, meta: SnapshotMeta, save: SaveStateCallback, pause: Pause) -> None:
+    def begin(self, meta: SnapshotMeta, save: SaveStateCallback, pause: Pause, trial: TrialLoad | None = None) -> None:
         try:
-            with_deep_stack(lambda: self._store.save(meta, save))
+            if trial is None:
+                with_deep_stack(lambda: self._store.save(meta, save))
+            else:
+                content = save_to_bytes(save)
+                trial(io.BytesIO(content))
+                self._store.save(meta, lambda stream: stream.writelines([content]))
         except Exception as error:
             raise SnapshotNotSaved(snapshot_not_saved_error(meta, f"{type(error).__name__}: {error}")) from error
         self._finished_snapshot = meta
@@ -118,18 +133,27 @@ class ForkSnapshotter:
         return self._reader.skips_next_fork or (state_bytes() >= LARGE_STATE_BYTES and self._reader.would_pause())
 
     def begin(
-        self, meta: SnapshotMeta, save: SaveStateCallback, pause: Pause, store: FileSnapshotStore | None = None
+        self,
+        meta: SnapshotMeta,
+        save: SaveStateCallback,
+        pause: Pause,
+        trial: TrialLoad | None = None,
+        store: FileSnapshotStore | None = None,
     ) -> None:
         """``store`` replaces the usual one for this snapshot."""
         self._store = target = store or self._default_store
         self._meta, self._cancelled = meta, (cancelled := threading.Event())
 
         def in_child() -> bytes:
-            with_deep_stack(lambda: target.save(meta, save))
+            check = None if trial is None else partial(load_in_child, trial, time.monotonic())
+            try:
+                with_deep_stack(lambda: target.save(meta, save, check))
+            except (TrialInconclusive, EngineDetached):
+                return _NEEDS_NODE_PROCESS
             return b""
 
         def in_thread() -> bytes:
-            save_snapshot_in_process(target, meta, save, cancelled)
+            save_snapshot_in_process(target, meta, save, cancelled, trial)
             return b""
 
         self._reader.start(in_child, pause, in_thread=in_thread)
@@ -139,12 +163,16 @@ class ForkSnapshotter:
             return None
         try:
             written = self._store.bytes_saved_so_far(self._meta, worker.pid)
-            return None if self._reader.poll(progress=written) is None else self._meta
+            result = self._reader.poll(progress=written)
         except ChildFailed as error:
             self._cancel(worker)
             self._reader.skips_next_fork |= isinstance(error, WorkHung)
             failure = RetryWithoutFork if isinstance(error, OutOfHeadroom) else SnapshotNotSaved
             raise failure(snapshot_not_saved_error(self._meta, str(error))) from error
+        if result == _NEEDS_NODE_PROCESS:
+            self._reader.skips_next_fork = True
+            raise RetryWithoutFork(snapshot_not_saved_error(self._meta, "a forked process could not load it"))
+        return None if result is None else self._meta
 
     def close(self) -> None:
         self._cancel(self._reader.worker)
@@ -166,29 +194,38 @@ class SnapshotCancelled(MemoryError):
 
 
 def save_snapshot_in_process(
-    store: SnapshotStore, meta: SnapshotMeta, save: Callable[[BinaryIO], None], cancelled: threading.Event
+    store: FileSnapshotStore,
+    meta: SnapshotMeta,
+    save: Callable[[BinaryIO], None],
+    cancelled: threading.Event,
+    trial: TrialLoad | None = None,
 ) -> None:
     """Pickle the state without forking, with the C pickler if memory allows or else a low-memory pickler.
 
-    The only large allocation is the pickler's memo. Raise MemoryError if there is not enough memory for either.
+    The only large allocations are the pickler's memo, and then the copy that ``trial`` loads. Raise MemoryError if
+    there is not enough memory.
     """
 
     def check_cancelled() -> None:
         if cancelled.is_set():
             raise SnapshotCancelled
 
+    check = None if trial is None else partial(load_in_process, trial, check_cancelled)
+
     def attempt(budget: int, *, compact: bool) -> None:
         def write(stream: BinaryIO) -> None:
             with use_compact_pickle_memo() if compact else nullcontext():
                 save(cast(BinaryIO, _MemoryLimitedWriter(stream, budget, check_cancelled)))
 
-        with_deep_stack(lambda: store.save(meta, write))
+        with_deep_stack(lambda: store.save(meta, write, check))
 
     with machine_wide_lock(check_cancelled):  # nodes in one container must not count on the same headroom
         budget = int(headroom() * C_PICKLER_MEMORY_FRACTION)
         if estimate_pickle_memo_bytes() <= budget:
             try:
                 return attempt(budget, compact=False)
+            except TrialLacksMemory:  # another pickler would not help
+                raise
             except MemoryError:  # the pickler also caches non-ASCII strings as UTF-8, which the estimate misses
                 check_cancelled()
         return attempt(UNLIMITED_BYTES, compact=True)

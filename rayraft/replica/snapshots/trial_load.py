@@ -1,91 +1,115 @@
-"""Unpickle a snapshot before it replaces the log, because some objects can be pickled but not unpickled.
+"""Load a new snapshot before it replaces the log, because some objects can be pickled but not unpickled.
 
-1. The trial runs in a process of its own, because unpickling runs user code and redefines classes.
-2. Only an error in the state fails the snapshot. A trial that hangs, crashes or lacks a resource proves nothing.
-3. Once the ordinary unpickler has failed, the state counts as loadable only if the fallback finishes.
+1. A snapshot of a user's class exists only once a trial has loaded all of it, with every ``__setstate__``.
+2. If the snapshot was saved in a forked child, the trial runs in a further child, which may crash or hang.
+3. A fork breaks some correct code, such as a ``__setstate__`` that reads a DiskDict or uses a GPU. So unless the error
+   is clearly in the state, the node saves the snapshot again without forking, and that trial decides.
+4. A trial stops before it exhausts the memory.
 """
 
 from __future__ import annotations
 
 import io
-import os
 import pickle
-import traceback
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, nullcontext, suppress
-from typing import Any, BinaryIO, cast
+from pathlib import Path
+from typing import TYPE_CHECKING, BinaryIO, TypeAlias
 
-from rayraft.machine.pickling.fidelity.fallback import without_fallback
 from rayraft.machine.pickling.recursion import set_recursion_headroom
 from rayraft.machine.protocol import StateMachine
-from rayraft.replica.memory.forked import ChildFailed, fork
-from rayraft.replica.memory.headroom import headroom
-from rayraft.replica.snapshots.snapshotter import SaveStateCallback
+from rayraft.machine.snapshots import StateNotPreserved
+from rayraft.replica.memory.forked import MAX_RESULT_BYTES, POLL_SECONDS, ChildFailed, fork
+from rayraft.replica.memory.headroom import format_megabytes, headroom, heap_bytes
+from rayraft.storage.snapshot.file_format import HEADER_BYTES
 
-TRIAL_SECONDS = 10.0
-MEMORY_PER_PICKLED_BYTE = 16
-_STATE_ERRORS = (AssertionError, AttributeError, LookupError, RecursionError, TypeError, ValueError, pickle.PickleError)
+if TYPE_CHECKING:
+    from _typeshed import WriteableBuffer
 
+TrialLoad: TypeAlias = Callable[[BinaryIO], None]  # raises unless the content of a snapshot loads
 
-def save_with_trial_load(machine: StateMachine, save: SaveStateCallback) -> SaveStateCallback:
-    """Return a function like ``save`` that, in a forked child, also tests the state of a user's class."""
-    if not machine.queries.has_user_class:
-        return save
-    node = os.getpid()
-
-    def save_and_load(stream: BinaryIO) -> None:
-        if os.getpid() == node:  # the node could not fork, so neither can the trial
-            save(stream)
-            return
-        tee = _Tee(stream, headroom() // MEMORY_PER_PICKLED_BYTE)
-        save(cast(BinaryIO, tee))
-        if tee.copy is not None and (error := _load_error(machine, tee.copy)):
-            raise pickle.UnpicklingError(
-                f"the state can be pickled but not unpickled ({error}). Remove that object with a command, and store "
-                "plain values instead or give its class a working __reduce__ method"
-            )
-
-    return save_and_load
+# A trial in a child counts as hung after this time, plus a multiple of the time that saving took.
+MIN_TRIAL_SECONDS = 10.0
+TRIAL_SECONDS_PER_SAVE_SECOND = 20
+MIN_TRIAL_BYTES = 16 << 20  # that a trial may always allocate, since a small state causes no memory pressure
+_STATE_ERRORS = (
+    ArithmeticError,
+    AssertionError,
+    AttributeError,
+    LookupError,
+    NameError,
+    RecursionError,
+    TypeError,
+    ValueError,
+    pickle.PickleError,
+)
 
 
-def _load_error(machine: StateMachine, state: BinaryIO) -> str:
-    error = _trial(machine, state, without_fallback)
-    return error if error and _trial(machine, state, nullcontext) != "" else ""
+class TrialInconclusive(Exception):
+    """A trial in a forked child has failed, possibly because of the fork."""
 
 
-def _trial(machine: StateMachine, state: BinaryIO, context: Callable[[], AbstractContextManager[None]]) -> str | None:
-    """Return the error in the state, "" if it loads, or None if the trial proves nothing."""
+def trial_for(machine: StateMachine) -> TrialLoad | None:
+    """Return None for a built-in class, which keeps users' values pickled, so that its snapshots always load."""
+    return machine.trial_load if machine.queries.has_user_class else None
+
+
+def load_in_child(trial: TrialLoad, save_began_at: float, path: Path) -> None:
+    """Load the snapshot file at ``path`` in a child process. Raise StateNotPreserved or TrialInconclusive."""
 
     def load() -> bytes:
         set_recursion_headroom()
-        state.seek(0)
-        try:
-            with context():
-                machine.trial_load(state)
-        except _STATE_ERRORS as error:
-            function = traceback.extract_tb(error.__traceback__, -1)[0].name
-            where = f", in {function}" if function.startswith("__") else ""
-            return f"{type(error).__name__}: {error!s:.500}{where}".encode()
+        with path.open("rb") as file:
+            file.seek(HEADER_BYTES)
+            try:
+                trial(file)
+            except StateNotPreserved as error:
+                if not isinstance(error.__cause__, _STATE_ERRORS):
+                    raise
+                return str(error).encode(errors="replace")[:MAX_RESULT_BYTES]
         return b""
 
-    with suppress(ChildFailed, OSError):
+    seconds = MIN_TRIAL_SECONDS + TRIAL_SECONDS_PER_SAVE_SECOND * (time.monotonic() - save_began_at)
+    try:
         # A new thread gets a new OpenMP pool. The forking thread's pool has lost its workers, so it would hang.
         child = fork(lambda: ThreadPoolExecutor(1).submit(load).result(), background=False)
-        return child.wait(TRIAL_SECONDS).decode()
-    return None
+        problem = child.wait(seconds)
+    except (ChildFailed, OSError) as error:
+        raise TrialInconclusive(str(error)) from error
+    if problem:
+        raise StateNotPreserved(problem.decode(errors="replace"))
 
 
-class _Tee:
-    """Forwards writes to ``target``, and keeps a copy unless that would exceed ``limit`` bytes."""
+def load_in_process(trial: TrialLoad, check_cancelled: Callable[[], None], path: Path) -> None:
+    """Load the snapshot file at ``path`` beside the live state. Raise StateNotPreserved or TrialLacksMemory."""
+    with io.BufferedReader(_MemoryLimitedFile(path, check_cancelled)) as file:
+        file.seek(HEADER_BYTES)
+        trial(file)
 
-    def __init__(self, target: BinaryIO, limit: int) -> None:
-        self._target, self._limit = target, limit
-        self.copy: io.BytesIO | None = io.BytesIO()
 
-    def write(self, data: Any) -> int:
-        if self.copy is not None and self.copy.tell() + memoryview(data).nbytes <= self._limit:
-            self.copy.write(pickle.PickleBuffer(data).raw())
-        else:
-            self.copy = None
-        return self._target.write(data)
+class TrialLacksMemory(MemoryError):
+    """There is no room for a second copy of the object."""
+
+
+class _MemoryLimitedFile(io.FileIO):
+    """Raises instead of reading on once the reader has used up the headroom."""
+
+    def __init__(self, path: Path, check_cancelled: Callable[[], None]) -> None:
+        super().__init__(path)
+        self._check_cancelled = check_cancelled
+        self._initial_heap_bytes = heap_bytes()
+        self._next_memory_check = 0.0
+
+    def readinto(self, buffer: WriteableBuffer, /) -> int:
+        self._check_cancelled()
+        size = memoryview(buffer).nbytes  # the pages of a large buffer take memory only once they are filled
+        if size > MIN_TRIAL_BYTES or time.monotonic() >= self._next_memory_check:
+            self._next_memory_check = time.monotonic() + POLL_SECONDS
+            needed = heap_bytes() - self._initial_heap_bytes + size
+            if needed > MIN_TRIAL_BYTES and headroom() < size:
+                raise TrialLacksMemory(
+                    f"loading the snapshot as a test takes a second copy of the object, which needs more than "
+                    f"{format_megabytes(needed)}. Give the node more memory, or move data into a DiskDict"
+                )
+        return super().readinto(buffer)

@@ -96,10 +96,13 @@ class FileSnapshotStore:
                 if path.suffix == TEMPORARY_SUFFIX:
                     shutil.rmtree(path, ignore_errors=True) if path.is_dir() else path.unlink(missing_ok=True)
 
-    def save(self, meta: SnapshotMeta, write: Callable[[BinaryIO], None]) -> int:
+    def save(
+        self, meta: SnapshotMeta, write: Callable[[BinaryIO], None], check: Callable[[Path], None] | None = None
+    ) -> int:
         """See `SnapshotStore`. Raises DiskFailed, or DiskFull while the log still has free space.
 
-        Exceptions from ``write`` other than OSError propagate unchanged.
+        ``check`` gets the complete file before it becomes a snapshot, and may raise to prevent that. Exceptions from
+        ``write`` and ``check`` other than OSError propagate unchanged.
         """
         final = self._path(meta)
         temporary = self._temporary_path(meta, os.getpid())
@@ -108,6 +111,8 @@ class FileSnapshotStore:
                 with _LowPriorityWriter(temporary) as file:
                     size = write_snapshot(file, meta, write)
                     sync_file(file)
+                if check is not None:
+                    check(temporary)
                 os.replace(temporary, final)
             except BaseException:
                 temporary.unlink(missing_ok=True)

@@ -294,12 +294,11 @@ def test_containers_load_without_rayraft_and_gain_no_keys(memo: Any) -> None:
     assert (copy, copy.default_factory, [*cache]) == ({"a": {"b": 1}}, Dotted, [*"edcba"])
 
 
-def test_counter_whose_constructor_creates_a_lock_is_saved_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+def test_counter_whose_constructor_creates_a_lock_is_saved() -> None:
     machine = ObjectMachine(Shelf)
     machine._object.items["key"] = Locked("aab")
     copy = restored(Shelf, saved(machine))._object.items["key"]
     assert (copy, copy.lock.locked()) == ({"a": 2, "b": 1}, False)
-    assert "the attributes of a Counter" in caplog.text
 
 
 @pytest.mark.parametrize("kind", UNLOADABLE)

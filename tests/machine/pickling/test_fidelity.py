@@ -200,25 +200,6 @@ class Lossy:
         self.free.add(taken := self.free.pop())
         return taken
 
-    @command
-    def open(self) -> None:
-        self.windows.append(memoryview(bytearray(2)))
-
-
-def test_loss_is_reported_once_by_attribute(caplog: pytest.LogCaptureFixture) -> None:
-    machine = ObjectMachine(Lossy)
-    run(machine, "open")
-    saved(machine)
-    saved(machine)
-    assert caplog.text.count("the attribute 'windows' of Lossy") == 1
-
-
-def test_views_that_become_copies_are_reported(caplog: pytest.LogCaptureFixture) -> None:
-    machine, names = ObjectMachine(Lossy), pytest.importorskip("numpy").array(["a", None, "b"])
-    machine._object.windows += [names, names[1:]]
-    machine.snapshots.check_picklable()
-    assert "the attribute 'windows' of Lossy" in caplog.text
-
 
 def test_determinism_check_compares_runs_with_and_without_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(determinism, "find_first_divergence", lambda *_: None)
@@ -247,16 +228,6 @@ def test_any_failure_to_unpickle_has_a_named_error() -> None:
     machine = ObjectMachine(Picky)
     with pytest.raises(ClassNotLoadable, match=r"ValueError: incompatible dtype.*previous versions"):
         machine.restore(io.BytesIO(saved(machine)))
-
-
-def test_attribute_that_only_the_constructor_creates_is_reported(caplog: pytest.LogCaptureFixture) -> None:
-    class Forgetful(Lossy):
-        def __getstate__(self) -> dict[str, Any]:
-            return {name: value for name, value in vars(self).items() if name != "windows"}
-
-    ObjectMachine(Forgetful).snapshots.check_picklable()
-    [message] = caplog.messages
-    assert "'windows' of Forgetful is missing" in message
 
 
 @pytest.mark.long

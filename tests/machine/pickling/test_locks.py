@@ -21,6 +21,7 @@ from rayraft.machine.hashing.digest import digest_of
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.pickling.locks import is_held
 from rayraft.machine.pickling.unpickling import ShippedClasses
+from rayraft.machine.snapshots import StateNotPreserved
 from rayraft.machine.wire.requests import ACTOR_RULES
 from rayraft.testing import Sandbox
 from tests.machine.support import Journal, ask, restored, run, saved
@@ -115,15 +116,18 @@ def test_upgrade_adds_a_lock_without_a_hook() -> None:
 
 
 @pytest.mark.parametrize("make", [threading.Lock, threading.RLock, asyncio.Lock])
-def test_held_lock_loads_unlocked_with_a_warning(make: Any, caplog: pytest.LogCaptureFixture) -> None:
+def test_held_lock_fails_the_snapshot_until_it_is_released(make: Any) -> None:
     machine = ObjectMachine(Holder, (make,))
-    before = machine.digest()
-    if asyncio.iscoroutine(acquiring := machine._object.held["a"].acquire()):
+    before, lock = machine.digest(), machine._object.held["a"]
+    if asyncio.iscoroutine(acquiring := lock.acquire()):
         asyncio.run(acquiring)
+    assert machine.digest() == before
+    with pytest.raises(StateNotPreserved, match=r"'held' of Holder.*a lock that is held"):
+        saved(machine)
+    lock.release()
     copy = restored(Holder, saved(machine))
     assert not is_held(copy._object.held["a"])
-    assert copy.digest() == machine.digest() == before
-    assert "'held' of Holder has a lock that is held" in caplog.text
+    assert copy.digest() == before
 
 
 def test_stored_digests_and_earlier_logs_keep_their_meaning(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,4 @@
-"""A node that cannot roll back an atomic command never serves the command's changes."""
+"""An atomic command that could not be rolled back is refused, and a node whose rollback fails never serves it."""
 
 from __future__ import annotations
 
@@ -11,8 +11,7 @@ from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.pickling.state import RollbackFailed
 from rayraft.machine.timer_calls import FIRE_TIMER_COMMAND
-from rayraft.machine.wire.requests import LATEST_RULES
-from rayraft.raft.repairs import Repair
+from rayraft.machine.wire.requests import LATEST_RULES, SAFE_ROLLBACK_RULES
 from tests.machine.support import run
 from tests.replica.fragile import FragileGroup, retry
 from tests.replica.support import Caller, result_of
@@ -57,16 +56,11 @@ def funded() -> tuple[FragileGroup, Caller]:
     return group, caller
 
 
-def test_command_that_no_node_can_roll_back_has_no_effect_once_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_command_that_no_node_could_roll_back_is_refused() -> None:
     group, caller = funded()
-    caller.submit(group.elect(), "withdraw", 30)
-    group.until(group.all_stuck)
-    assert group[1].stuck.command == "withdraw(30)"
-    monkeypatch.delattr(Receipt, "__setstate__")  # these nodes copy the state in-process, where real ones fork
-    group.repair(Repair(group[1].stuck.index, skipped=(0, 0)))
-    with pytest.raises(rayraft.CommandFailed):
-        result_of(retry(group, caller, 2))
-    assert caller.run(group.elect(), "deposit", 1) == 11
+    with pytest.raises(rayraft.BadCall, match=r"did not run.*no printer, in __setstate__"):
+        caller.run(group.elect(), "withdraw", 30)
+    assert (group.deaths, caller.run(group.elect(), "deposit", 1)) == (0, 11)
 
 
 def test_node_whose_rollback_fails_once_recovers_by_replay(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -92,8 +86,8 @@ def test_timer_rolls_back_an_atomic_command(rules: int, balance: int, monkeypatc
     assert (run(machine, "deposit", 0), len(machine.services.timers.pending_calls)) == (balance, 0)
 
 
-def test_timer_whose_rollback_fails_stops_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(APPLY_CONTEXT, "rules", LATEST_RULES)
+def test_timer_in_an_older_log_whose_rollback_fails_stops_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(APPLY_CONTEXT, "rules", SAFE_ROLLBACK_RULES - 1)
     monkeypatch.setattr(APPLY_CONTEXT, "time", 0)
     machine = ObjectMachine(Bank)
     run(machine, "deposit", 10)
@@ -103,7 +97,7 @@ def test_timer_whose_rollback_fails_stops_the_node(monkeypatch: pytest.MonkeyPat
 
 @pytest.mark.long
 def test_check_determinism_names_the_cause() -> None:
-    with pytest.raises(rayraft.ClassNotLoadable, match=r"withdraw\(30\).*no printer"):
+    with pytest.raises(rayraft.ClassNotLoadable, match="no printer"):
         rayraft.check_determinism(Bank, [("deposit", [10]), ("withdraw", [30])])
 
 

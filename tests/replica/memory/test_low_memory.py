@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import os
 import pickle
+import tempfile
 import threading
 import weakref
 from collections.abc import Callable, Iterator
@@ -67,9 +68,11 @@ class Cramped(Group):
     """Nodes with the snapshotter and the digester of a real process."""
 
     def start(self, node: NodeId, **more: Any) -> None:
-        super().start(node, digester=StateReader(), **more)
         store: Any = self.snapshots[node]
-        store.bytes_saved_so_far = lambda meta, pid: None
+        if not isinstance(store, FileSnapshotStore):  # a restarted node keeps its store
+            store = self.snapshots[node] = FileSnapshotStore(tempfile.mkdtemp())  # type: ignore[assignment]
+            store.crash = store.discard_partial
+        super().start(node, digester=StateReader(), **more)
         self.replicas[node].compaction._snapshotter = ForkSnapshotter(store)
 
     def step(self, seconds: float = 0.01) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -12,10 +13,11 @@ import pytest
 
 import rayraft
 from rayraft.machine.calls import decode_results, encode_call, unwrap_result
-from rayraft.machine.pickling.fidelity import fallback
 from rayraft.machine.wire.requests import Status, encode_open_session, encode_request
 from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeSpec
+from rayraft.replica.memory import state_reader
+from rayraft.replica.snapshots import compaction, trial_load
 from tests.support import until
 
 pytestmark = pytest.mark.long
@@ -68,18 +70,42 @@ class NotForkSafe:
             os._exit(1)
 
 
+class Offline:
+    def __init__(self) -> None:
+        self.printer = "lp0"
+
+    def __setstate__(self, _: Any) -> None:
+        raise OSError("no printer")
+
+
 class Shelf:
     def __init__(self) -> None:
         self.items: list[Any] = []
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        self.items = state["items"]
+        assert all(item[0] for item in self.items if isinstance(item, str))
+
     @rayraft.command
     def add(self, kind: str) -> None:
         kinds = {"exception": lambda: Declined(card="x"), "proxy": Proxy, "rows": Index, "crash": NotForkSafe}
-        self.items.append((kinds | {"setstate": Outdated, "reduce": Misreduced})[kind]())
+        kinds |= {
+            "setstate": Outdated,
+            "reduce": Misreduced,
+            "resource": Offline,
+            "own": str,
+            "large": lambda: bytes(1 << 20),
+        }
+        self.items.append(kinds[kind]())
 
     @rayraft.command
     def pop(self) -> None:
         self.items.pop()
+
+
+class CorrectedShelf(Shelf):
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        self.items = [item or "untitled" for item in state["items"]]  # so the logged digests do not match
 
 
 class Node:
@@ -90,9 +116,9 @@ class Node:
         self.service.format("c", (1,))
         self.service.seal()
 
-    def restart(self) -> None:
+    def restart(self, cls: type = Shelf) -> None:
         self.service.stop()
-        self.service = NodeService(self.spec)
+        self.service = NodeService(replace(self.spec, machine=cloudpickle.dumps((cls, (), {}))))
 
     def _open_session(self) -> int:
         self.nonce += 1
@@ -102,6 +128,7 @@ class Node:
     def run(self, method: str, *args: Any) -> None:
         self.service.campaign()
         reply = self.service.submit(encode_request(until(self._open_session), 1, 0, [encode_call(method, args, {})]))
+        assert reply[0] == Status.OK, Status(reply[0])
         unwrap_result(decode_results(reply[1:])[0])
 
     def status(self) -> Any:
@@ -121,8 +148,20 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Node]:
     made.service.stop()
 
 
-@pytest.mark.parametrize(("kind", "cause"), [("reduce", "Misreduced.__init__"), ("setstate", "in __setstate__")])
-def test_state_that_cannot_be_unpickled_survives_by_its_log(node: Node, kind: str, cause: str) -> None:
+@pytest.mark.parametrize("can_fork", [True, False])
+@pytest.mark.parametrize(
+    ("kind", "cause"),
+    [
+        ("reduce", "Misreduced.__init__"),
+        ("setstate", "in __setstate__"),
+        ("resource", "no printer"),
+        ("own", "IndexError"),
+    ],
+)
+def test_state_that_cannot_be_unpickled_survives_by_its_log(
+    node: Node, kind: str, cause: str, can_fork: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(state_reader, "has_memory_to_fork", lambda _: can_fork)
     node.run("add", kind)
     assert cause in node.snapshot_error()
     node.restart()
@@ -138,10 +177,27 @@ def test_state_that_loads_only_outside_a_fork_or_with_the_fallback_is_saved(node
     node.run("pop")
 
 
-def test_state_that_the_fallback_cannot_verify_survives_by_its_log(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fallback, "_load_in_two_passes", lambda *_: os._exit(1))
-    node.run("add", "proxy")
-    assert "in __getattr__" in node.snapshot_error()
+def test_snapshot_without_the_memory_for_its_trial_does_not_replace_the_log(node: Node) -> None:
+    node.run("add", "large")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(state_reader, "has_memory_to_fork", lambda _: False)
+        patch.setattr(trial_load, "MIN_TRIAL_BYTES", 1000)
+        patch.setattr(trial_load, "heap_bytes", lambda: 0)
+        patch.setattr(trial_load, "headroom", lambda: 100_000)
+        assert "Give the node more memory" in node.snapshot_error()
+    node.restart()
+    node.run("pop")
+    assert node.snapshot_error() == ""
+
+
+def test_corrected_class_opens_a_snapshot_that_had_no_trial(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(compaction, "trial_for", lambda _: None)
+    node.run("add", "own")
+    assert node.snapshot_error() == ""
+    node.restart()
+    assert isinstance(node.service.report().error, rayraft.ClassNotLoadable)
+    node.restart(CorrectedShelf)
+    node.run("pop")
 
 
 def test_backup_that_could_not_be_restored_fails(node: Node) -> None:

@@ -1,6 +1,7 @@
 """Pickle NumPy arrays so that those that share memory still do after loading.
 
-1. An array that fills its own allocation is written at once. Only other arrays need the `Survey`.
+1. An array that fills its own allocation is written at once. Only other arrays need the `Survey`, which
+   also reports the sharing that is lost.
 2. A shared region is written once, and its arrays as views of it. Any other slice is written as a copy.
 3. These pickles name only `numpy.ndarray` and `numpy.dtype`, which NumPy 1 and 2 have in common.
 4. The arrays inside pandas objects are copies. Pandas shares memory until the first write, and does not pickle that
@@ -10,7 +11,6 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
 from pickle import PickleBuffer
 from typing import Any
 
@@ -26,10 +26,11 @@ MIN_OWNED_COST = 64 << 10  # bounds the number of such arrays too
 class ArrayReducer:
     """Reduces the arrays of one pickle."""
 
-    def __init__(self, survey: Survey, report: Callable[[Any, str], None]) -> None:
-        self._survey, self._report = survey, report
+    def __init__(self, survey: Survey) -> None:
+        self._survey = survey
         self._written: dict[int, Any] = {}  # the arrays of invariant 1, by the ID of their allocation
         self._in_pandas: dict[int, Any] = {}
+        self._pandas_allocations: dict[int, Any] = {}  # those of the arrays written for pandas objects, by ID
         self._columns: dict[int, Any] = {}  # the arrays of pandas blocks, indexes and extension arrays, by ID
         self._owned_budget = OWNED_BYTES
 
@@ -58,17 +59,20 @@ class ArrayReducer:
 
     def reduce(self, array: Any) -> Any:
         if id(array) in self._in_pandas:
+            allocation = allocation_of(array)
+            self._pandas_allocations[id(allocation)] = allocation
+            if id(allocation) in self._written:
+                self._survey.run()
             return self._reduce_copy(array, may_own=False)
         if not array.nbytes:
             return self._reduce_copy(array)
         if not self._survey.is_done:
             allocation = array if array.base is None else allocation_of(array)
-            if id(allocation) not in self._written and _fills(array, allocation):
+            is_unseen = id(allocation) not in self._written and id(allocation) not in self._pandas_allocations
+            if is_unseen and _fills(array, allocation):
                 self._written[id(allocation)] = array
                 return self._reduce_copy(array, allocation if type(allocation) is bytearray else None)
         region = self._survey.region_of(array)
-        if self._survey.cannot_share(array):
-            self._report(array, "an array that shares memory with a pandas object, object array or ndarray subclass")
         if region is None or not is_plain_array(array) or self._buffer_of(region) is array:
             return self._reduce_copy(array)
         return _with_flags(array, self.reduce_view(array, region))

@@ -15,17 +15,13 @@ import cloudpickle
 from rayraft.machine.pickling.fidelity.arrays import ArrayReducer
 from rayraft.machine.pickling.fidelity.constants import constants_of, is_sentinel
 from rayraft.machine.pickling.fidelity.identity import reduce_owner, reduce_owner_method, reduce_sentinel
-from rayraft.machine.pickling.fidelity.losses import Losses
+from rayraft.machine.pickling.fidelity.losses import HELD_LOCK, MEMORY_VIEW, Losses, constant_identity
 from rayraft.machine.pickling.fidelity.subclasses import PICKLING_HOOKS, overrides, subclass_reducer
 from rayraft.machine.pickling.fidelity.survey import Survey, Traversal, is_pandas_class, is_subclass
 from rayraft.machine.pickling.fidelity.tensors import TensorReducer, reduce_optimizer, reduce_untyped_storage
 from rayraft.machine.pickling.locks import is_held, is_lock_class, reduce_lock, replacement_for, saves_locks
 
 Reduce = Callable[[Any], Any]
-_HELD_LOCK_WARNING = (
-    "has a lock that is held between calls, but a snapshot loads it unlocked. Release it in the method that acquires "
-    "it, or use rayraft.Lock"
-)
 _DICT_VIEWS = {
     id(type(method(cls()))): method for cls in (dict, OrderedDict) for method in (cls.keys, cls.values, cls.items)
 }
@@ -56,8 +52,8 @@ def code_reducer() -> Reduce:
 
 def _reducer_chooser(owners: Sequence[Any], traverse: Traversal, losses: Losses) -> Callable[[type], Reduce | None]:
     reduce_code = code_reducer()
-    survey = Survey(traverse)
-    arrays = ArrayReducer(survey, losses.add)
+    survey = Survey(traverse, losses.add)
+    arrays = ArrayReducer(survey)
     tensors = TensorReducer(survey, arrays, losses.add)
     cls: type = type(owners[0]) if owners else object
     has_locks = bool(owners) and saves_locks(cls)
@@ -72,16 +68,16 @@ def _reducer_chooser(owners: Sequence[Any], traverse: Traversal, losses: Losses)
         if (name := names.get(id(obj))) is not None:
             if is_sentinel(obj):
                 return reduce_sentinel(name, obj)
-            losses.add(obj, f"the identity of the constant {name.lstrip(':')}")
+            losses.add(obj, constant_identity(name.lstrip(":")))
         return NotImplemented
 
     def reduce_memoryview(view: memoryview) -> Any:
-        losses.add(view, "a memoryview")
+        losses.add(view, MEMORY_VIEW)
         return NotImplemented
 
     def reduce_as_free(lock: Any) -> Any:
         if is_held(lock):
-            losses.add_warning(lock, _HELD_LOCK_WARNING)
+            losses.add(lock, HELD_LOCK)
         return reduce_lock(lock)
 
     def reduce_waitable(obj: Any) -> Any:

@@ -7,6 +7,7 @@ loses entries, and an exception formats its message twice. These reducers use on
 from __future__ import annotations
 
 import copyreg
+import threading
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable
 from functools import partial
@@ -16,6 +17,7 @@ from types import FunctionType, MemberDescriptorType
 from typing import Any
 
 from rayraft.machine.pickling.fidelity.deferred import Deferred
+from rayraft.machine.pickling.fidelity.losses import COUNTER_ATTRIBUTES, Report
 
 PICKLING_HOOKS = "__reduce__", "__reduce_ex__", "__getstate__", "__setstate__", "__getnewargs__", "__getnewargs_ex__"
 # The methods that pickle calls to rebuild each container. A subclass comes before its base.
@@ -31,6 +33,7 @@ _REBUILT_BY: dict[type, tuple[str, ...]] = {
 }
 _BASES = (BaseException, *_REBUILT_BY)
 _DROPPING_ATTRIBUTES = (Counter, defaultdict)
+_LOCK_TYPES = (type(threading.Lock()), type(threading.RLock()))
 # An AttributeError's object may be anything, and a group's constructor sets its read-only fields.
 _OMITTED_FIELDS = frozenset({"obj", "message", "exceptions"})
 
@@ -52,7 +55,7 @@ def builtin_base(cls: type) -> Any:
     return base if is_inherited and (cls is not base or cls is Counter) else None
 
 
-def subclass_reducer(cls: type, report_loss: Callable[[Any, str], None]) -> Callable[[Any], Any] | None:
+def subclass_reducer(cls: type, report_loss: Report) -> Callable[[Any], Any] | None:
     """Return a reducer if pickle could change the instances of ``cls``."""
     if (base := builtin_base(cls)) is None:
         return None
@@ -94,15 +97,27 @@ def _reduce_exception(base: Any, error: BaseException) -> tuple[Any, ...]:
     return Deferred(getattr, base, "__new__"), (cls, *args), {"args": args, **fields, **_slots(error), **vars(error)}
 
 
-def _reduce_counter(base: Any, report_loss: Callable[[Any, str], None], container: Any) -> Any:
+def _reduce_counter(base: Any, report_loss: Report, container: Any) -> Any:
     """Pickle omits these attributes, so they may be things that only the constructor can create, such as locks."""
     attributes = getattr(container, "__dict__", {}) | _slots(container)
     if not all(map(_is_plain_data, attributes.values())):
-        report_loss(container, "the attributes of a Counter or defaultdict")
+        if not _constructor_restores(container, attributes):
+            report_loss(container, COUNTER_ATTRIBUTES)
         return NotImplemented
     if attributes or (type(container) is not base and overrides(type(container), "__init__")):
         return _reduce_container(base, container)
     return NotImplemented
+
+
+def _constructor_restores(container: Any, attributes: dict[str, Any]) -> bool:
+    """Return whether the constructor, as pickle calls it, sets equal attributes. Any two locks count as equal."""
+    make, args, *_ = container.__reduce_ex__(2)
+    try:
+        made = make(*args)
+        restored = getattr(made, "__dict__", {}) | _slots(made)
+        return all(isinstance(value, _LOCK_TYPES) or restored[name] == value for name, value in attributes.items())
+    except Exception:  # the constructor takes other arguments, omits an attribute, or its values cannot be compared
+        return False
 
 
 def _is_plain_data(value: Any) -> bool:

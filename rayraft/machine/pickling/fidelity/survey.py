@@ -8,7 +8,15 @@ from collections.abc import Callable
 from itertools import pairwise
 from typing import Any, TypeAlias
 
-from rayraft.machine.pickling.fidelity.regions import Region, allocation_of, bounds_of, bytes_at, shared_regions
+from rayraft.machine.pickling.fidelity.losses import SHARED_MEMORY, Report
+from rayraft.machine.pickling.fidelity.regions import (
+    MAX_OVERLAP_WORK,
+    Region,
+    allocation_of,
+    bounds_of,
+    bytes_at,
+    shared_regions,
+)
 from rayraft.machine.pickling.locks import is_lock_class
 
 # Pickles the state with a `reducer_override`, and returns a test of whether a bytearray was part of it.
@@ -19,32 +27,29 @@ _SKIP = tuple, ()
 class Survey:
     """Lookups use addresses, because ``__getstate__`` may create new views in each pass."""
 
-    def __init__(self, traverse: Traversal) -> None:
+    def __init__(self, traverse: Traversal, report: Report) -> None:
         self.is_done = False
         self._traverse = traverse
+        self._report = report
         self._arrays: list[Any] = []
         self._in_pandas: dict[int, Any] = {}
+        self._in_indexes: dict[int, Any] = {}
         self._tensors: dict[int, list[Any]] = {}  # by the address of their storage
         self._sliced_storages: set[int] = set()
         self._regions: list[Region] = []
-        self._unsupported: list[Region] = []
 
     def region_of(self, array: Any) -> Region | None:
-        self._run()
+        self.run()
         return _find(self._regions, array)
-
-    def cannot_share(self, array: Any) -> bool:
-        """Return whether an array shares memory in a way that loading does not restore."""
-        self._run()
-        return _find(self._unsupported, array) is not None
 
     def has_only_small_slices(self, storage: Any) -> bool:
         """Return whether the tensors of a storage leave most of it unused, and overlap nothing."""
-        self._run()
+        self.run()
         memory = exported_memory(storage)
         return storage.data_ptr() in self._sliced_storages and (memory is None or self.region_of(memory) is None)
 
-    def _run(self) -> None:
+    def run(self) -> None:
+        """Find the arrays that share memory, once, and report those that will not share it after loading."""
         if self.is_done:
             return
         self.is_done = True
@@ -66,9 +71,28 @@ class Survey:
         for array in held:
             if (region := _find(self._regions, array)) is not None:
                 region.buffer = allocation_of(array)
-        if ids := set(map(id, others)):
-            regions = shared_regions(plain + others)
-            self._unsupported = [each for each in regions if not ids.isdisjoint(map(id, each.members))]
+        if others:
+            self._report_lost_sharing(plain + held, others)
+
+    def _report_lost_sharing(self, plain: list[Any], others: list[Any]) -> None:
+        """Report the arrays that overlap one of the ``others``, which are pickled as copies.
+
+        Nothing is lost between pandas objects, which copy on write, or with an index, which is immutable. Nor is
+        anything lost between read-only arrays.
+        """
+        plain_ids = set(map(id, plain))
+        indexed = {bounds_of(each) for each in self._in_indexes.values() if each.nbytes}
+        overlap = sys.modules["numpy"].may_share_memory
+        for region in shared_regions(plain + others):
+            members = [each for each in region.members if bounds_of(each) not in indexed]
+            copied = [each for each in members if id(each) not in plain_ids]
+            for array in members:
+                if id(array) in self._in_pandas:
+                    continue
+                partners = (each for each in copied if each is not array)
+                changing = (each for each in partners if each.flags.writeable or array.flags.writeable)
+                if any(overlap(array, each, MAX_OVERLAP_WORK) for each in changing):
+                    self._report(array, SHARED_MEMORY)
 
     def _visit(self, obj: Any) -> Any:
         kind = type(obj)
@@ -81,8 +105,16 @@ class Survey:
                 self._tensors.setdefault(obj.untyped_storage().data_ptr(), []).append(obj)
             return tuple, ([vars(obj), obj.grad if obj.is_leaf else None],)
         if is_pandas_class(kind):
+            if is_subclass(kind, "pandas", "Index"):
+                self._collect_index_arrays(obj)
             return collect_arrays(obj.__reduce_ex__(5), self._in_pandas)
         return _SKIP if is_lock_class(kind) else NotImplemented
+
+    def _collect_index_arrays(self, index: Any) -> None:
+        """An index holds its values directly, or in an extension array."""
+        if is_subclass(type(index), "pandas", "MultiIndex") or is_subclass(type(index), "pandas", "RangeIndex"):
+            return  # the first consists of other indexes, and the second has no array
+        collect_arrays(index.array.__reduce_ex__(5), self._in_indexes)
 
 
 def _find(regions: list[Region], array: Any) -> Region | None:

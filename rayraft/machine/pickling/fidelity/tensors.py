@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
 from functools import partial
 from operator import getitem, methodcaller
 from typing import Any
 
 from rayraft.machine.pickling.fidelity.arrays import ArrayReducer
 from rayraft.machine.pickling.fidelity.deferred import Deferred, followed_by
+from rayraft.machine.pickling.fidelity.losses import AUTOGRAD_GRAPH, TENSOR_HOOKS, Report
 from rayraft.machine.pickling.fidelity.survey import Survey, exported_memory, is_dense_tensor
 
 
 class TensorReducer:
     """Reduces the tensors of one pickle."""
 
-    def __init__(self, survey: Survey, arrays: ArrayReducer, report: Callable[[Any, str], None]) -> None:
+    def __init__(self, survey: Survey, arrays: ArrayReducer, report: Report) -> None:
         self._survey, self._arrays, self._report = survey, arrays, report
         self._storages: dict[int, Deferred] = {}  # the pickler's memo keeps their addresses from being reused
 
@@ -25,9 +25,9 @@ class TensorReducer:
         if torch.nn.parameter.is_lazy(tensor):
             return NotImplemented
         if not tensor.is_leaf:
-            self._report(tensor, "the autograd graph of a tensor that was not detached")
+            self._report(tensor, AUTOGRAD_GRAPH)
         if tensor._backward_hooks:
-            self._report(tensor, "the hooks of a tensor")
+            self._report(tensor, TENSOR_HOOKS)
         if type(tensor) is torch.Tensor and is_dense_tensor(tensor):  # a parameter reduces to such a tensor
             storage = tensor.untyped_storage()
             if 2 * tensor.nbytes < storage.nbytes() and self._survey.has_only_small_slices(storage):

@@ -60,6 +60,9 @@ class HostedRuntime:
     def address(self) -> str:
         return self._address
 
+    def was_restarted(self) -> bool:
+        return bool(self._host.call("was_restarted").result())
+
     def find(self, group: str, node: NodeId) -> Any:
         return self._host.call("find", group, node).result()
 

@@ -29,6 +29,7 @@ from rayraft.ray.process.hosting.pipe import PipeEnd
 from rayraft.ray.process.hosting.services import RayServices
 from rayraft.ray.process.oom import MemoryPressureMonitor
 from rayraft.ray.process.priority import lower_oom_score, set_niceness
+from rayraft.ray.process.runtime import was_actor_restarted
 from rayraft.ray.spec import NodeSpec, Vitals
 from rayraft.ray.wire import join
 from rayraft.replica.memory.headroom import MemoryUsage
@@ -119,6 +120,7 @@ class NodeProcess:
         self.spec, self._address, self._services = spec, address, services
         self._stopped = threading.Event()
         self._backoff = 0.0
+        self._has_exited = False  # whether any process of the node has
         self.pipe = self._start()
         threading.Thread(target=self._run, name=f"rayraft-{spec.group}:{spec.node_id}", daemon=True).start()
 
@@ -136,6 +138,8 @@ class NodeProcess:
         return PipeEnd(here, self._serve)
 
     def _serve(self, method: str) -> tuple[Executor | None, Callable[..., Any]]:
+        if method == "was_restarted":
+            return None, lambda: self._has_exited or was_actor_restarted()
         return (None, self._on_vitals) if method == "vitals" else self._services.serve(method)
 
     def _on_vitals(self, vitals: Vitals | None) -> None:
@@ -150,6 +154,7 @@ class NodeProcess:
             self.pipe.run()
             self.pipe.close()
             self._process.join()
+            self._has_exited = True
             lived = time.monotonic() - self._started
             self._backoff = 0.0 if lived > MIN_UPTIME else min(2 * self._backoff + 0.5, MAX_BACKOFF)
             ending = self._process.exitcode == FORK_SERVER_LOST_EXIT_CODE
