@@ -18,7 +18,7 @@ from rayraft.machine.calls import (
     Call,
     load_call,
 )
-from rayraft.machine.code.argument_classes import Origin
+from rayraft.machine.code.argument_classes import PickleOrigin
 from rayraft.machine.code.class_state import ClassState
 from rayraft.machine.code.classes import (
     LoadedClass,
@@ -115,9 +115,9 @@ class Instance:
         purpose = Purpose.QUERY if APPLY_CONTEXT.services is None else APPLY_CONTEXT.command_purpose
         try:
             if type(item) in (bytes, memoryview) and self.services.argument_classes.applies():
-                origin = Origin.QUERY if purpose is Purpose.QUERY else Origin.COMMAND
+                origin = PickleOrigin.QUERY if purpose is Purpose.QUERY else PickleOrigin.COMMAND
                 return Call._make(
-                    self.services.argument_classes.loads(item, Origin.STORED_DATA if is_stored else origin)
+                    self.services.argument_classes.loads(item, PickleOrigin.STORED_DATA if is_stored else origin)
                 )
             return load_call(item, self.loaded_class.names, purpose)
         except BaseException as error:  # unpickling may raise anything

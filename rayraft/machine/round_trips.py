@@ -26,7 +26,7 @@ _code_by_id: ContextVar[dict[int, Any]] = ContextVar("rayraft_code_by_id")
 @contextmanager
 def loading_copy(services: Services) -> Iterator[None]:
     """Keep what this thread unpickles from changing the live rows, script classes and global generators."""
-    rows = services.rows.scratch_copy()
+    rows = services.rows.scratch_copy(is_paused=True)
     generators = services.generators.saved()
     try:
         with dry_run(), rows.writable(), loading_state(rows):

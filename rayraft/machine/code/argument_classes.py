@@ -37,7 +37,7 @@ _PROCESS_SALT = os.urandom(8).hex()
 _copy_numbers = itertools.count()
 
 
-class Origin(Enum):
+class PickleOrigin(Enum):
     """Where a pickle comes from, which decides what happens to a class that the group has not stored."""
 
     QUERY = auto()  # it is used for this call only
@@ -120,9 +120,9 @@ class ArgumentClasses:
         is_current_command = APPLY_CONTEXT.services is not None and APPLY_CONTEXT.rules >= DEFINITION_RULES
         return self._is_enabled and (self._is_started or is_current_command)
 
-    def loads(self, data: bytes | memoryview, origin: Origin) -> Any:
+    def loads(self, data: bytes | memoryview, origin: PickleOrigin) -> Any:
         """Unpickle a call or moved rows with the group's classes. Raise BadCall for another definition of one."""
-        names = self._shipped if origin is Origin.STORED_DATA else self.call_names
+        names = self._shipped if origin is PickleOrigin.STORED_DATA else self.call_names
         if type(data) is bytes and pickle.STACK_GLOBAL not in data and not names:  # it refers to no class or function
             return pickle.loads(data)
         unpickler = ArgumentUnpickler(data, names, self._known_class)
@@ -143,7 +143,7 @@ class ArgumentClasses:
             raise _UnknownClass
         return known
 
-    def _compare_and_load(self, data: bytes | memoryview, names: ShippedClasses, origin: Origin) -> Any:
+    def _compare_and_load(self, data: bytes | memoryview, names: ShippedClasses, origin: PickleOrigin) -> Any:
         """Build the pickle's own classes to learn their definitions, and load it again if the group has any of them.
 
         This alone decides, because the cache differs between nodes.
@@ -154,7 +154,7 @@ class ArgumentClasses:
             self.collect()
         definitions = dict(zip(first.classes, _definitions([*first.classes.values()]), strict=True))
         matches = {class_id: self._match(definition) for class_id, definition in definitions.items()}
-        if origin is not Origin.STORED_DATA:
+        if origin is not PickleOrigin.STORED_DATA:
             self._refuse_namesakes([(definitions[key], first.classes[key]) for key in matches if matches[key] is None])
         last = first
         if any(match is not None for match in matches.values()) or len({*definitions.values()}) < len(definitions):
@@ -164,7 +164,7 @@ class ArgumentClasses:
         for class_id, definition in definitions.items():
             if (match := matches[class_id]) is not None:
                 self._remember(class_id, match)
-            elif origin is not Origin.QUERY:
+            elif origin is not PickleOrigin.QUERY:
                 self._store(definition, last.classes[class_id].cls)
         return value
 

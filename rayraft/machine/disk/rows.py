@@ -16,6 +16,7 @@ import weakref
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import cache
 from itertools import compress, groupby, islice
 from typing import Any, Final, NamedTuple, Protocol, cast
 
@@ -84,6 +85,16 @@ class _DetachedEngine:
 
     def __getattr__(self, name: str) -> Any:
         raise EngineDetached("a forked child cannot use the database")
+
+
+class _FrozenOnFirstUse:
+    """Puts off a `RowEngine.frozen_copy`, because releasing one makes RocksDB rewrite files that snapshots share."""
+
+    def __init__(self, engine: RowEngine) -> None:
+        self._frozen = cache(engine.frozen_copy)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._frozen(), name)
 
 
 class RowFault(BaseException):
@@ -551,10 +562,15 @@ class RowStore:
         if self.engine is not None:
             self.engine = cast(RowEngine, _DetachedEngine())
 
-    def scratch_copy(self) -> RowStore:
-        """Return a copy for another thread. Changes to it stay in memory."""
+    def scratch_copy(self, *, is_paused: bool = False) -> RowStore:
+        """Return a copy for another thread. Changes to it stay in memory.
+
+        ``is_paused`` promises that no command runs while the copy is in use.
+        """
         copy = RowStore()
-        if self.engine is not None:
+        if self.engine is not None and is_paused:
+            copy.engine = cast(RowEngine, _FrozenOnFirstUse(self.engine))
+        elif self.engine is not None:
             copy.engine = self.engine.frozen_copy()
         saved = self.saved()._replace(buffer=dict(self._buffer))  # `restore` adopts the buffer without copying it
         copy.restore(saved)

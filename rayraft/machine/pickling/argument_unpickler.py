@@ -45,7 +45,7 @@ class ArgumentUnpickler(ClassMappingUnpickler):
     def _load_value(self) -> Any:
         value = super()._load_value()
         if self._keeps_memo:
-            self._memo_copy = self.memo.copy()  # type: ignore[attr-defined]
+            self._memo_copy = self.memo.copy()
         return value
 
     def memo_positions(self, pairs: Iterable[tuple[Any, Any]]) -> dict[int, Any]:

@@ -310,7 +310,7 @@ def test_batched_lookup_in_a_corrupt_file_raises_a_storage_error(tmp_path: Path)
 
 
 def test_disk_fault_check_detects_a_planted_swallowed_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(RowStore, "_failed", lambda self, error: rows.RowFault())
+    monkeypatch.setattr(RowStore, "record_fault", lambda self, error: rows.RowFault())
     with pytest.raises((AssertionError, rows.RowFault)):
         test_disk_fault_is_never_returned_as_a_call_result()
 

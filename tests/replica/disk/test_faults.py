@@ -66,7 +66,7 @@ def test_corrupt_file_read_by_a_command_stops_only_that_node(new_group: NewGroup
 def test_planted_disk_fault_swallowed_by_a_command_is_caught(
     new_group: NewGroup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(RowStore, "_failed", lambda self, error: RowFault())
+    monkeypatch.setattr(RowStore, "record_fault", lambda self, error: RowFault())
     with pytest.raises(AssertionError, match="became a result"):
         check_damage_under_a_command(with_cold_files(new_group), ".blob")
 

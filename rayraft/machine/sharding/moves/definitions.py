@@ -10,7 +10,7 @@ from typing import Any
 
 from rayraft.errors import BadCall
 from rayraft.machine.api.context import APPLY_CONTEXT
-from rayraft.machine.code.argument_classes import Origin
+from rayraft.machine.code.argument_classes import PickleOrigin
 from rayraft.machine.code.fingerprint import code_digest
 from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.code.successors import class_key
@@ -64,7 +64,7 @@ def loads_for(owner: Any, data: bytes, names: Mapping[ModuleAndName, type]) -> A
     """Unpickle parts of another shard's object. Their references to that object become references to ``owner``."""
     services = APPLY_CONTEXT.services
     if services is not None and services.argument_classes.applies():
-        return Owner(type(owner), owner).load(services.argument_classes.loads, data, Origin.STORED_DATA)
+        return Owner(type(owner), owner).load(services.argument_classes.loads, data, PickleOrigin.STORED_DATA)
     return Owner(type(owner), owner).load(loads_call, data, names, APPLY_CONTEXT.command_purpose)
 
 
