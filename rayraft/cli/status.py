@@ -76,11 +76,11 @@ def status(
 
         found, locate = fetch_status(name, address), str
     if len(found.groups) > 1:
-        warnings = [warning for part, group in found.groups.items() for warning in group.memory_warnings(f"{part}: ")]
+        warnings = [warning for part, group in found.groups.items() for warning in group.warnings(f"{part}: ")]
         _show_sharded_object(found._replace(warnings=found.warnings + warnings), as_json, locate)
     else:
         [group] = found.groups.values()
-        _show_group(found._replace(warnings=found.warnings + group.memory_warnings()), as_json)
+        _show_group(found._replace(warnings=found.warnings + group.warnings()), as_json)
 
 
 def _fetch_through_gateway(handle: Handle) -> ObjectStatus:

@@ -128,7 +128,7 @@ def render_shards(name: str, before: Mapping[str, GroupStatus], now: Mapping[str
 
 
 def _storage_lines(group: GroupStatus, prefix: str = "") -> list[Text]:
-    warnings = [Text(warning, "yellow") for warning in group.memory_warnings(prefix)]
+    warnings = [Text(warning, "yellow") for warning in group.warnings(prefix)]
     return [*group.disk_state_lines(prefix), *group.archive_lines(prefix), *warnings]
 
 

@@ -304,9 +304,10 @@ class ObjectMachine:
         rows.is_writable = True
         try:
             calls: Iterable[Any] = self.decode_packet_calls(packet)
-            if self.guard is not None and self.observer.sampling_tag is not None:
-                calls = self.observer.watch(calls)  # this packet is sampled for checks of the user's commands
-            results = self._run(self._commands, calls, self._freeze_command_result, [])
+            results: list[Any] = []
+            if self.observer.is_observing:
+                calls = self.observer.watch(calls, results)
+            self._run(self._commands, calls, self._freeze_command_result, results)
             if self.recorder is not None:
                 # A command whose ``when=`` condition is false returns NOT_READY. Older entries do not record that.
                 if self.instance.guards and APPLY_CONTEXT.rules >= GUARD_RULES:
@@ -334,9 +335,11 @@ class ObjectMachine:
             return result
         is_large = is_too_large_for_msgpack(result)
         self.on_result(is_large)  # tells the owner that a copy follows, which may be slow
-        if is_large:
-            return pickle_result(result)  # unlike MessagePack, the pickler lets other threads run
-        return freeze_result(result)
+        # Unlike MessagePack, the pickler lets other threads run.
+        frozen = pickle_result(result) if is_large else freeze_result(result)
+        if self.observer.command and type(frozen) is Pickled:
+            self.observer.results.hash_object(result)
+        return frozen
 
     def query(self, packet: bytes, budget: ResultSizeBudget | None = None) -> bytes:
         """Run a packet of queries and return the encoded results. Raise ResultsTooLarge beyond the ``budget``."""

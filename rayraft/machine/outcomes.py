@@ -23,6 +23,7 @@ class ExecutionRecord(msgspec.Struct, frozen=True, array_like=True):
     last: int
     outcomes: dict[int, int]  # by index, without those that are `NO_ERRORS`
     versions: dict[str, str] | None = None  # the leader's `InstalledPackages`, in the first record of its term
+    agreed: tuple[int, int, int] | None = None  # the `Checksum` of the results that callers have been given
 
 
 class OutcomeRecorder:

@@ -15,6 +15,7 @@ from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.archive_state import ArchiveState, Attach, decode_control
 from rayraft.machine.calls import as_pickled_results, encode_call, encode_tracebacks, encode_warnings, view_if_large
 from rayraft.machine.checks.packages import InstalledPackages, UsedPackages
+from rayraft.machine.checks.results import Checksum
 from rayraft.machine.code.modules import DISK_KEYVALUE_MODULE, KEYVALUE_MODULE
 from rayraft.machine.hashing.tags import (
     CORRECTED,
@@ -77,7 +78,7 @@ class ReplicatedMachine:
 
     For a user's class, as opposed to rayraft's built-in ones, this also keeps what is needed to detect replicas that
     diverge: ``recorder`` notes which commands fail, for comparison in a replay, ``environment`` has this node's package
-    versions, and ``observer`` samples what commands change. A *digest tag* names the hashing scheme and the
+    versions, and ``observer`` hashes what commands do. A *digest tag* names the hashing scheme and the
     environment. Unequal digests prove a difference only if their tags are equal.
     """
 
@@ -196,6 +197,8 @@ class ReplicatedMachine:
             # object has yet to be created.
             if entry.index == 1:
                 self.machine.construct()
+            if entry.kind is EntryKind.NOOP:
+                self.observer.on_noop(entry.index)
             self.archive.record_raft_entry(entry)
             self.fragments.release_unused(entry.term)  # drops what an earlier leader left incomplete
             return []
@@ -223,6 +226,8 @@ class ReplicatedMachine:
         record = batch.execution
         if record is not None and self.recorder is not None:
             self.recorder.record = record
+            if record.agreed is not None:
+                self.observer.results.logged = Checksum(*record.agreed)
             if record.versions is not None:
                 self.leader_versions = (entry.term, record.versions)
                 self._package_changes = None
@@ -242,6 +247,8 @@ class ReplicatedMachine:
                 replies = list(lazy_replies)
         else:
             replies = list(lazy_replies)
+        if self.observer.is_observing:
+            self.observer.end_entry()
         if self._read_environment is not None and self.machine.has_user_class:  # the entry upgraded a built-in class
             self._start_recording()
         return replies
@@ -343,7 +350,7 @@ class ReplicatedMachine:
         if self.fragments.received:
             stream.write(_FRAGMENTS_FOLLOW)
             self.fragments.save(stream)
-        sessions = self.sessions.dump(self.archive.dump(), self.leader_versions, self.digest_tag)
+        sessions = self.sessions.dump(self.archive.dump(), self.leader_versions, self.digest_tag, self.observer.dump())
         stream.write(_LENGTH_PREFIX.pack(len(sessions)))
         stream.write(sessions)
         self.machine.save(stream)
@@ -370,6 +377,7 @@ class ReplicatedMachine:
         self._package_changes = None
         APPLY_CONTEXT.time = self.sessions.time
         self.machine.restore(stream)
+        self.observer.load(saved.observer)
         self._start_recording()  # the class may now be a user's; this sets the ``environment`` for the next line
         self._has_foreign_rows = has_foreign_rows(self.rows, saved.digest_tag, self.environment)
         self.machine.reject_calls(self.archive.fenced)

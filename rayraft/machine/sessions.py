@@ -37,6 +37,7 @@ class SessionTableSnapshot(msgspec.Struct, array_like=True, omit_defaults=True):
     environment: tuple[int, dict[str, str]] | None = None  # a term and its leader's packages; likewise ignored
     digest_tag: str = ""  # the tag under which the rows on disk were hashed; likewise ignored
     rules: int = 0  # likewise ignored
+    observer: bytes = b""  # from `CommandObserver.dump`; likewise ignored
 
 
 class SessionTable:
@@ -186,13 +187,17 @@ class SessionTable:
             self._sessions[oldest].replies.clear()
 
     def dump(
-        self, archive: bytes = b"", environment: tuple[int, dict[str, str]] | None = None, digest_tag: str = ""
+        self,
+        archive: bytes = b"",
+        environment: tuple[int, dict[str, str]] | None = None,
+        digest_tag: str = "",
+        observer: bytes = b"",
     ) -> bytes:
         """Encode the table for a snapshot. The arguments are stored beside it (`SessionTableSnapshot`)."""
         sessions = list(self._sessions.items())
-        if not (environment or digest_tag or self.rules):  # the later fields all have their defaults
+        if not (environment or digest_tag or self.rules or observer):  # the later fields all have their defaults
             return msgspec.msgpack.encode((self.time, sessions, archive))
-        snapshot = SessionTableSnapshot(self.time, sessions, archive, environment, digest_tag, self.rules)
+        snapshot = SessionTableSnapshot(self.time, sessions, archive, environment, digest_tag, self.rules, observer)
         return msgspec.msgpack.encode(snapshot)
 
     def load(self, data: bytes) -> SessionTableSnapshot:

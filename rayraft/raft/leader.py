@@ -517,6 +517,13 @@ class LeaderRole:
         raft.send(heartbeat)
         progress.sent_commit_index = max(progress.sent_commit_index, follower_commit)
 
+    def take_commit_for(self, progress: FollowerProgress) -> int:
+        """Return the commit index that a follower may adopt, which the caller sends in place of a commit notice."""
+        log = self._raft.log
+        commit = min(log.repairs.safe_commit_index(log.commit, progress.match), progress.match)
+        progress.sent_commit_index = max(progress.sent_commit_index, commit)
+        return commit
+
     def _has_commit_update(self, progress: FollowerProgress) -> bool:
         """Return whether a heartbeat would advance the commit index last sent to the follower."""
         log = self._raft.log

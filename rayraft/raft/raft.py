@@ -274,7 +274,7 @@ class Raft:
         return self._require_leader_role().propose([encode_repair(hold)], EntryKind.NOOP)
 
     def propose_noop(self) -> int:
-        """Append an entry whose only effect is to release a hold, and return its index. Raise as `propose` does."""
+        """Append an entry without a command, which releases any hold, and return its index. Raise as `propose` does."""
         return self._require_leader_role().propose([b""], EntryKind.NOOP)
 
     def _require_leader_role(self) -> LeaderRole:

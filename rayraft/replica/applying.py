@@ -75,6 +75,7 @@ class EntryApplier:
             self._replay_check.on_state_replaced()
         self._health.stuck = None
         self._health.replay_refusal = ""
+        self._health.wanted_snapshot = 0
         self._crash_marker.record_restore(index)
         crashed_index = self._crash_marker.crashed_entry_index  # 0 if no entry has crashed the process
         if crashed_index and crashed_index <= index:  # the snapshot covers it, so it will not run again
@@ -87,8 +88,6 @@ class EntryApplier:
             replies = self.execute(entry)
         if entry.kind is _DIGEST_ENTRY_KIND:  # a step in the comparison of the replicas' states
             self._divergence_check.on_digest_entry(entry)
-        elif self._machine.observer.samples:  # to be compared with those of the other nodes
-            self._divergence_check.early.send_samples()
         return replies
 
     def execute(self, entry: Entry) -> Replies:

@@ -95,6 +95,7 @@ class Proposer:
         log = self._raft.log
         return (
             log.applied < leading.noop_index  # a new leader
+            or (self._health.is_taking_over and self._health.halted is None)
             or leading.transfer is not None
             or log.applied < self._last_class_upgrade_index <= log.last  # a class upgrade is in flight
             or (self._archiving.is_draining and not self._archiving.release_awaits_verdict)

@@ -6,6 +6,7 @@ calls `turn` to run one event-loop iteration. The same code runs in a Ray actor 
 - A *halted* node still replicates the log, but serves no clients. It is *stuck* if it has halted before an entry that
   crashes the process or that an operator holds (`rayraft.replica.applying`).
 - A *digest* is a hash of the state at one log index. The leader compares the nodes' digests and logs a *verdict*.
+- For a user's class, a reply waits for a majority's *agreement* on the results (`rayraft.replica.agreement`).
 - A *reader* is background work that needs the state unchanged, so applying pauses until it ends.
 - A *poll* is a client's request that waits for events, or for the *guard* (``when=``) of a method to become true.
 - The *archive* is the group's copy of its log and snapshots outside the cluster (`rayraft.replica.archiving`).
@@ -45,6 +46,8 @@ from rayraft.raft.types import (
 )
 from rayraft.replica.administration import AdminRequestHandler
 from rayraft.replica.admission import Admission, ReplyCallback
+from rayraft.replica.agreement.agreement import SLOW_APPLY_SECONDS, ResultAgreement
+from rayraft.replica.agreement.messages import EXTENSION_KIND
 from rayraft.replica.applying import EntryApplier
 from rayraft.replica.archiving import Archiving
 from rayraft.replica.client_liveness import Liveness
@@ -314,6 +317,29 @@ class Replica:
             StepsReport: self._tracing.on_span_report,
         }
         self.compaction.load(store.snapshot())
+        self._crash_marker = crash_marker
+        self._results = machine.observer.results
+        self._queries = machine.queries
+        self.agreement: ResultAgreement | None = None
+
+    def enable_agreement(self, salt: int) -> None:
+        """Make the replies of a user's class wait for a majority. Call this before the first turn.
+
+        ``salt`` is a random number that no other process of the group has.
+        """
+        self.agreement = ResultAgreement(
+            self.config,
+            self.raft,
+            self.machine,
+            self._health,
+            self._crash_marker,
+            self.compaction,
+            self._snapshot_exchange,
+            self.halt,
+            self.transport.send,
+            salt,
+        )
+        self.extension_handlers[EXTENSION_KIND] = self.agreement.on_message
 
     # --- requests and messages ----------------------------------------------------------------------------------------
 
@@ -334,6 +360,8 @@ class Replica:
             self.command_collector.due_at,
             self.read_collector.due_at,
         )
+        if self._results.is_in_use and self.agreement is not None:
+            deadline = min(deadline, self.agreement.next_due)
         has_background_work = (
             self.divergence_check.digester.busy
             or raft.apply_limit < UNBOUNDED_INDEX  # applying waits for a digest or another reader of the state
@@ -355,6 +383,7 @@ class Replica:
         """Return this node's state as operators and the supervisor see it."""
         raft = self.raft
         stuck = self.stuck
+        halt = self._health.halted
         # An operator's hold on an entry, reported only if it is the last committed entry and is durable on this node.
         hold = None
         if raft.log.commit <= raft.log.durable_index:
@@ -364,7 +393,7 @@ class Replica:
             role=raft.role.value,
             term=raft.term,
             leader=raft.leader,
-            serves=raft.serves and self._health.halted is None,
+            serves=raft.serves and self._health.halted is None and not self._health.is_taking_over,
             first_index=raft.log.first_index(),
             last_index=raft.log.last_index(),
             commit=raft.log.commit,
@@ -378,7 +407,7 @@ class Replica:
             removed=raft.removed,
             saving=self.compaction.is_saving_snapshot,
             snapshot_error=self.compaction.last_snapshot_error,
-            diverged=self._health.halted is not None and stuck is None,
+            diverged=halt is not None and stuck is None and not halt.is_for_results,
             divergence=self._health.divergence,
             digest_tag=self.machine.digest_tag,
             checked=self.divergence_check.verified_index,
@@ -440,13 +469,18 @@ class Replica:
         """Queue an encoded request (`rayraft.machine.wire.requests`). ``answer`` gets the reply in a later `turn`."""
         if self._turn_clock.turn_start >= self._tracing.next_sample_at and self.proposer.may_propose:
             answer = self._tracing.trace(answer, sample=True)
+        if self._queries.has_user_class and self.agreement is not None:
+            answer = self.agreement.gate(answer)
         self.proposer.queued_requests.append((request, answer))
         self.command_collector.callers.add(request[:SESSION_ID_BYTES])
         self.command_collector.size += len(request)
 
     def submit_traced(self, request: bytes, answer: ReplyCallback) -> None:
         """Queue a request like `submit`, and prefix the reply with its latency spans (`rayraft.machine.wire.spans`)."""
-        self.proposer.queued_requests.append((request, self._tracing.trace(answer)))
+        answer = self._tracing.trace(answer)
+        if self._queries.has_user_class and self.agreement is not None:
+            answer = self.agreement.gate(answer)
+        self.proposer.queued_requests.append((request, answer))
         self.command_collector.callers.add(request[:SESSION_ID_BYTES])
         self.command_collector.size += len(request)
 
@@ -455,6 +489,8 @@ class Replica:
 
         With a ``link``, a large chunk of a reply is `rayraft.util.buffers.Unjoined`.
         """
+        if self._queries.has_user_class and self.agreement is not None:
+            answer = self.agreement.gate(answer)
         if is_chunk_request(queries):  # for the next part of an earlier query's large reply
             self.query_runner.fetch(queries, answer, is_over_link=link is not None)
         elif self._read_handler.can_serve_now(queries, max(self._turn_clock.turn_start, self.clock())):
@@ -490,6 +526,8 @@ class Replica:
 
         ``link`` identifies the poll's connection for `drop_polls_for_link`.
         """
+        if self._queries.has_user_class and self.agreement is not None:
+            answer = self.agreement.gate(answer)
         if poll[:1] == ENVELOPE_PREFIX:  # the reply must wait for the archive
             self._accept_archived_call(poll, answer, link)
         elif self.proposer.must_hold_requests():
@@ -608,9 +646,16 @@ class Replica:
             proposer.propose_fragments()
 
         self._process_pending_work()
+        if self._results.is_in_use and self.agreement is not None:
+            self._agree_on_results(self.agreement)
         self._housekeeping()
         if self._keepalive.has_run:  # long work kept this node from listening, which is not the others' silence
             self._keepalive.end_turn(clock.turn_start)
+
+    def _agree_on_results(self, agreement: ResultAgreement) -> None:
+        """Exchange checksums and release replies, which lets the requests that waited behind them be proposed."""
+        while agreement.advance():
+            self._process_pending_work()
 
     def _process_pending_work(self) -> None:
         """Pass the queued requests and reads to the core, and carry out each `Ready` until it has no more."""
@@ -620,6 +665,8 @@ class Replica:
         while core_has_work or proposer.queued_requests or read_handler.new_reads:
             if proposer.queued_requests:
                 is_batch_in_flight = proposer.last_batch_index > self.raft.log.applied
+                if self.agreement is not None and self.agreement.held:  # its callers have no replies yet
+                    is_batch_in_flight = True
                 # Group commit may hold the requests for those of other callers.
                 if not self.command_collector.holds(self.clock(), is_batch_in_flight):
                     proposer.propose_requests()
@@ -691,6 +738,9 @@ class Replica:
         """Apply committed entries and reply to their callers."""
         began = self.clock()
         replay_seconds = 0.0  # how long a restart would take to apply them again; measured only for a state on disk
+        agreement = self.agreement if self._results.is_in_use else None
+        if agreement is not None and agreement.is_applying_slow:
+            agreement.before_slow_apply()
         for entry in entries:
             if self.disk is not None and self.disk.has_rows:
                 replies, seconds = apply_and_time(self.applier.apply, entry)
@@ -702,6 +752,8 @@ class Replica:
                     self.admission.deliver_reply(key, data)
             self.counters.requests += len(replies)
         self.counters.entries += len(entries)
+        if agreement is not None:
+            agreement.is_applying_slow = self.clock() - began > SLOW_APPLY_SECONDS
         if self._watch_handler.waiting_polls:
             self._watch_handler.publish()
         last_index = entries[-1].index
@@ -860,6 +912,8 @@ class Replica:
     def reject_all(self, data: bytes) -> None:
         """Reply with ``data`` to every waiting caller."""
         self.fragmenter.clear()
+        if self.agreement is not None:
+            self.agreement.reject_all(data)
         self.admission.reject_all(data)
         self._admin_handler.reject_all(data)
         self._read_handler.reject_all(data)
@@ -881,7 +935,6 @@ class Replica:
         self.proposer.check()
         self.read_collector.check()
         self._replay_check.check()
-        self.divergence_check.early.check()
         if self._health.halted is not None:
             waiting_callers = self.pending_requests + self.pending_polls
             assert waiting_callers == 0, "5: a caller is waiting at a halted node"

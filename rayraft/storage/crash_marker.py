@@ -4,7 +4,8 @@ The record is a memory-mapped page of a file, so an update needs no system call.
 process crashes and eventually writes it to disk. After a power loss the disk may hold an older page, in which case a
 crash is counted late or not at all, and the node assumes that it may have applied its whole log.
 
-The same page keeps the outcomes of the latest entries for `rayraft.replica.faults.replay_check`.
+The same page keeps the outcomes of the latest entries for `rayraft.replica.faults.replay_check`, and the checksum of
+the results that the node has accepted for `rayraft.replica.agreement`.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from rayraft.storage.files import write_file
 from rayraft.storage.space import path_exists, translate_disk_errors
 
 _PAGE_BYTES = 4096  # fully allocated, because writing to an unallocated part on a full disk would kill the process
-_ERROR_SLOTS = 24  # as many as keep the record within one sector
+_ERROR_SLOTS = 24  # as many as keep the record, up to the accepted results, within one sector
 
 
 class CrashRecord(ctypes.Structure):
@@ -48,6 +49,7 @@ class CrashRecord(ctypes.Structure):
         (name, ctypes.c_uint64 * _ERROR_SLOTS)
         for name in ("error_indexes", "error_outcomes")  # of the entries whose outcome is not 0
     ]
+    _fields_ += [("accepted_term", ctypes.c_uint64), ("accepted_results", ctypes.c_uint64 * 3)]  # the next sector
 
 
 class CrashMarker:
@@ -198,6 +200,17 @@ class CrashMarker:
             return None
         indexes = record.error_indexes[:]
         return int(record.error_outcomes[indexes.index(index)]) if index in indexes else 0
+
+    def record_accepted_results(self, term: int, checksum: tuple[int, int, int]) -> None:
+        """Record a checksum of results, with the term of its entry. A process that dies meanwhile leaves none."""
+        record = self.record
+        record.accepted_term = 0
+        record.accepted_results[:] = checksum
+        record.accepted_term = term
+
+    def accepted_results(self) -> tuple[int, list[int]]:
+        """Return what `record_accepted_results` was last given. The term is 0 if there is nothing."""
+        return self.record.accepted_term, self.record.accepted_results[:]
 
     def forget_outcomes(self) -> None:
         self.record.outcomes_last = self.record.outcomes_after = self.record.outcomes_term = 0

@@ -1,18 +1,29 @@
-"""Observe a user's commands as they run: what they do to the state."""
+"""Observe a user's commands as they run: their results, and what they do to the state."""
 
 from __future__ import annotations
 
+import sys
 import time
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
+import msgspec
+
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.calls import ENVELOPES, PICKLE_PREFIX, Call, decode_call_view
+from rayraft.machine.checks.results import NO_CHECKSUM, Checksum, ResultChain
+from rayraft.machine.checks.set_pops import SetPopWatch
 from rayraft.machine.hashing.attributes import AttributeHasher
 from rayraft.machine.instance import Instance
 from rayraft.machine.timer_calls import FIRE_TIMER_COMMAND
+from rayraft.machine.wire.requests import AGREEMENT_RULES
 
+DETERMINISTIC_ATTRIBUTE = "__rayraft_deterministic__"
 FIRST_CALLS = 4  # of each command are sampled, and then each call whose number is a power of two
+MAX_SAMPLES = 256
+# A command that ran where results differed may be innocent, so it counts as nondeterministic for only so many calls.
+SUSPECTED_CALLS = 100
 MAX_BURST_SECONDS, MAX_TIME_SHARE = 0.2, 0.01  # of sampling
 _NAME_OFFSET = len(PICKLE_PREFIX) + 10  # in a pickled call, after the frame's length, an opcode and the name's length
 
@@ -25,57 +36,161 @@ class Sample(NamedTuple):
     position: Position
     tag: str  # see `rayraft.machine.hashing.tags`
     command: str
-    preceding: list[str]  # the commands that ran since the last sample
     before: dict[str, bytes | None]
     after: dict[str, bytes | None]
 
 
+class _Saved(msgspec.Struct, array_like=True):
+    """What a snapshot keeps of the observer, so that a replica which loads it observes as its source does."""
+
+    checksum: Checksum = NO_CHECKSUM
+    salted_at: int = 0
+    term: int = 0
+    counts: dict[str, int] = {}
+    nondeterministic: dict[str, int] = {}
+
+
+def differing_commands(own_samples: Iterable[Sample], other_samples: Iterable[Sample]) -> list[str]:
+    """Return the commands that made the states of two replicas differ, which were equal right before the call."""
+    own_by_position = {sample.position: sample for sample in own_samples}
+    commands: set[str] = set()
+    for other in other_samples:
+        own = own_by_position.get(other.position)
+        if own is None or own.tag != other.tag:  # other packages may hash equal states differently
+            continue
+        if not _differ(own.before, other.before) and _differ(own.after, other.after):
+            commands.add(own.command)
+    return sorted(commands)
+
+
+def _differ(own: dict[str, bytes | None], other: dict[str, bytes | None]) -> bool:
+    """Return whether an attribute is known to differ."""
+    if own.keys() != other.keys():
+        return True
+    return any(digest and other[name] and digest != other[name] for name, digest in own.items())
+
+
+def nondeterminism_warning(command: str) -> str:
+    return (
+        f"{command} is not deterministic, or ran together with a command that is not: a replay could give another "
+        "result or state. No data is lost, but each call is slow, because it waits until a majority of the nodes has a "
+        "snapshot of the whole object. Use a list, a dict or sorted() instead of the order of a set, and pass the "
+        "contents of files and other outside values as arguments. Then upgrade the class"
+    )
+
+
 class CommandObserver:
-    """Samples the state around some calls, and holds the ``warnings`` that replies carry. None of this is replicated.
+    """Hashes all ``results``, takes ``samples`` of the state around some calls, and holds ``warnings`` for callers.
 
     Calls are counted from the start of each term and class version, so that nodes sample the same calls whenever they
     started. It adds no frame to a command's stack, whose depth must be the same in every version.
+
+    A call of a command that is known to be nondeterministic salts the checksum of the results (`ResultChain`).
     """
 
     def __init__(self, instance: Instance) -> None:
         self._instance = instance
-        # Given an entry's term, returns the digest tag, or None if no sample is needed. Nothing is observed until set.
+        # Given an entry's term, returns the digest tag, or None if no sample is needed. Only a node sets this.
         self.sampling_tag: Callable[[int], str | None] | None = None
-        self.samples: list[Sample] = []  # until the replica takes them
+        self.results = ResultChain()
+        self.samples = deque[Sample](maxlen=MAX_SAMPLES)
         self.warnings: dict[str, str] = {}  # by subject; a class upgrade clears them
-        self.upgraded_at: Position = (0, 0)  # earlier samples are of another class
+        self.is_observing = False  # the current entry
+        self.command = ""  # the user's command that is running, if it is observed
+        self._nondeterministic: dict[str, int] = {}  # for how many more calls each command counts as that
         self._version = self._term = self._index = self._number = 0
         self._paid_until = 0.0  # when the time spent on samples is within `MAX_TIME_SHARE` again
         self._start_over()
 
     def _start_over(self) -> None:
         self._counts: dict[str, int] = {}
-        self._preceding: set[str] = set()
         self._hasher = AttributeHasher()
         if self._version != self._instance.version:
-            self._version, self.upgraded_at = self._instance.version, (self._index, self._number)
+            self._version = self._instance.version
+            self._nondeterministic.clear()
             self.warnings.clear()
 
     def begin_entry(self, index: int, term: int) -> None:
+        """Prepare for an entry with commands of a user's class."""
         if term != self._term or self._version != self._instance.last_upgrade.version:
             self._start_over()
         self._index, self._term, self._number = index, term, 0
+        # The declaration is not inherited, because a subclass has commands of its own.
+        is_declared = self._instance.cls.__dict__.get(DETERMINISTIC_ATTRIBUTE) is True
+        self.is_observing = not is_declared and APPLY_CONTEXT.rules >= AGREEMENT_RULES
 
-    def watch(self, calls: Iterable[Any]) -> Iterator[Any]:
-        """Yield the decoded ``calls``. The caller runs each one before it takes the next."""
-        counts, preceding, marks = self._counts, self._preceding, self._instance.marks
-        for call in calls:
-            is_plain = type(call) is list and call and type(call[0]) is str and call[0] in marks
-            name = call[0] if is_plain else self._method_of(call)
-            count = counts[name] = counts.get(name, 0) + 1
-            self._number += 1
-            if (count > FIRST_CALLS and count & (count - 1)) or not name:
-                yield call
-                preceding.add(name)
-            else:
-                yield from self._sample(call, name)
+    def end_entry(self) -> None:
+        self.is_observing = False
+        if self.results.entry_commands:
+            self.results.end_entry(self._index)
+
+    def on_noop(self, index: int) -> None:
+        """Give a leader's no-op a checksum, so that each leader has one that no earlier leader can have proposed."""
+        if self.results.latest.entry or self.results.must_salt:
+            self.results.end_entry(index)
+
+    def watch(self, calls: Iterable[Any], results: list[Any]) -> Iterator[Any]:
+        """Yield the decoded ``calls``. The caller appends the result of each to ``results`` before taking the next."""
+        counts, marks, add_result = self._counts, self._instance.marks, self.results.add
+        try:
+            for call in calls:
+                is_plain = type(call) is list and call and type(call[0]) is str and call[0] in marks
+                name = self.command = call[0] if is_plain else self._method_of(call)
+                self._number += 1
+                if not name:  # rayraft's own commands may return pickles, which differ for equal values
+                    yield call
+                    continue
+                count = counts[name] = counts.get(name, 0) + 1
+                if count > FIRST_CALLS and count & (count - 1):
+                    yield call
+                else:
+                    yield from self._sample(call, name)
+                add_result(name, results[-1])
+                if name in self._nondeterministic:
+                    self._on_nondeterministic_call(name)
+        finally:
+            self.command = ""
         if self._version != self._instance.last_upgrade.version:
             self._start_over()
+
+    def mark_nondeterministic(self, command: str, *, is_certain: bool) -> None:
+        calls = sys.maxsize if is_certain else SUSPECTED_CALLS
+        self._nondeterministic[command] = max(calls, self._nondeterministic.get(command, 0))
+        self.warnings[_subject(command)] = nondeterminism_warning(f"{self._instance.cls.__name__}.{command}")
+
+    def _on_nondeterministic_call(self, command: str) -> None:
+        self.results.must_salt = True
+        self._nondeterministic[command] -= 1
+        if not self._nondeterministic[command]:
+            del self._nondeterministic[command]
+            self.warnings.pop(_subject(command), None)
+
+    def samples_between(self, after: int, last: int) -> list[Sample]:
+        """Return the samples from the entries after index ``after``, up to ``last``."""
+        if not self.samples or self.samples[-1].position[0] <= after:
+            return []
+        return [sample for sample in self.samples if after < sample.position[0] <= last]
+
+    def dump(self) -> bytes:
+        chain = self.results
+        if not chain.latest.entry:
+            return b""
+        saved = _Saved(chain.latest, chain.salted_at, self._term, self._counts, self._nondeterministic)
+        return msgspec.msgpack.encode(saved)
+
+    def load(self, data: bytes) -> None:
+        """Continue from the result of `dump`, once the object of that snapshot is restored."""
+        saved = msgspec.msgpack.decode(data, type=_Saved) if data else _Saved()
+        self._start_over()
+        self.results.restart(saved.checksum, saved.salted_at)
+        self.samples.clear()
+        self._term = saved.term
+        self._counts = saved.counts
+        for command in self._nondeterministic:
+            self.warnings.pop(_subject(command), None)
+        for command in saved.nondeterministic:
+            self.mark_nondeterministic(command, is_certain=False)
+        self._nondeterministic = saved.nondeterministic
 
     def _method_of(self, call: Any) -> str:
         """Return the user's method that a call runs, or "" if there is none. Nothing is unpickled."""
@@ -93,17 +208,18 @@ class CommandObserver:
             return ""
 
     def _sample(self, call: Any, name: str) -> Iterator[Any]:
-        has_time = self._paid_until - time.monotonic() < MAX_BURST_SECONDS / MAX_TIME_SHARE
-        tag = self.sampling_tag(self._term) if has_time and self.sampling_tag is not None else None
-        before = None if tag is None else self._digests(tag)
-        yield call
-        if tag is None or before is None or (after := self._digests(tag)) is None:
-            self._preceding.add(name)
+        if self.sampling_tag is None:
+            yield call
             return
-        self.samples.append(
-            Sample((self._index, self._number), tag, name, sorted(self._preceding - {""}), before, after)
-        )
-        self._preceding.clear()
+        has_time = self._paid_until - time.monotonic() < MAX_BURST_SECONDS / MAX_TIME_SHARE
+        tag = self.sampling_tag(self._term) if has_time and name not in self._nondeterministic else None
+        before = None if tag is None else self._digests(tag)
+        with SetPopWatch() as pops:
+            yield call
+        if pops.has_popped_lasting_set():
+            self.mark_nondeterministic(name, is_certain=True)
+        elif tag is not None and before is not None and (after := self._digests(tag)) is not None:
+            self.samples.append(Sample((self._index, self._number), tag, name, before, after))
 
     def _digests(self, tag: str) -> dict[str, bytes | None] | None:
         """Hash the attributes. The user's hooks cannot change the rows or the services meanwhile."""
@@ -115,3 +231,7 @@ class CommandObserver:
         finally:
             APPLY_CONTEXT.services, rows.is_writable = context
             self._paid_until = max(self._paid_until, began) + (time.monotonic() - began) / MAX_TIME_SHARE
+
+
+def _subject(command: str) -> str:
+    return f"nondeterministic {command}"

@@ -45,6 +45,7 @@ AMBIENT_RULES = 5  # clocks and random sources answer from the entry, and a comm
 DEFINITION_RULES = 5  # a group stores each script class in arguments once, and refuses other definitions of it
 WHOLE_STATE_RULES = 5  # a `KeyValue` subclass keeps all attributes, and an upgrade may omit unpicklable ones
 SAFE_ROLLBACK_RULES = 5  # an atomic command is refused if its rollback would fail or change the state
+AGREEMENT_RULES = 5  # replicas compare the results of a user's commands before a caller hears them
 LATEST_RULES = 5
 RequestKey: TypeAlias = tuple[int, int]  # (session, number)
 

@@ -220,10 +220,13 @@ class GroupStatus:
                 by_error.setdefault((error, 0 if node in self._replica_reports else node), []).append(node)
         return [*self._describe_divergence(), *((nodes, error) for (error, _), nodes in by_error.items())]
 
-    def memory_warnings(self, prefix: str = "") -> list[str]:
-        """Return a warning for each node whose object is too large for its machine."""
+    def warnings(self, prefix: str = "") -> list[str]:
+        """Return a warning for each node whose object is too large for its machine, and the leader's for callers."""
         reports = sorted(self.reports.items())
-        return [f"{prefix}node {node}: {report.memory_warning}" for node, report in reports if report.memory_warning]
+        texts = [f"node {node}: {report.memory_warning}" for node, report in reports if report.memory_warning]
+        if self.leader is not None:
+            texts += [text for _, text in self._replica_reports[self.leader].warnings]
+        return [prefix + text for text in texts]
 
     def _describe_divergence(self) -> list[tuple[list[int], str]]:
         """Describe the latest divergence between replicas, merging what the individual nodes report about it."""
@@ -256,7 +259,7 @@ class GroupStatus:
         problems = [Text.from_markup(line, emoji=False) for line in self.problem_lines()]
         return [
             *(line.plain for line in (*self.archive_lines(), *self.reshard_lines(), *problems)),
-            *self.memory_warnings(),
+            *self.warnings(),
         ]
 
     def problem_lines(self, prefix: str = "") -> list[str]:

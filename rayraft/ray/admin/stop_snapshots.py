@@ -21,7 +21,6 @@ from rayraft.ray.admin.notices import announce
 from rayraft.ray.dispatch import call_node
 from rayraft.ray.reports import Reports, received_reports, running_replicas
 from rayraft.replica import ReplicaStatus
-from rayraft.replica.faults.early_check import DIVERGENCE_SUBJECT
 from rayraft.replica.snapshots.planned_snapshots import SnapshotProgress
 
 log = logging.getLogger("rayraft")
@@ -71,7 +70,7 @@ class StopSnapshots:
         for warning in warnings.values():  # a short program may have had no reply since they were found
             warn_once(warning)
         known = [status.divergence.culprit for status in statuses if status.divergence and not status.divergence.over]
-        if problem and (known or DIVERGENCE_SUBJECT in warnings):
+        if problem and known:
             log.warning(
                 f"a snapshot of {self._group.name!r} was skipped ({problem}), and its replicas have diverged"
                 f"{f' ({max(known, key=len)})' if any(known) else ''}. The next start replays commands, which may "

@@ -210,7 +210,7 @@ class RaftLoop:
             )
             if os.environ.get(FORCE_BACKGROUND_ENV_VAR):
                 self._replica.sync_policy.force_background()
-            self._replica.divergence_check.early.enable(compares=spec.config.digest_entries > 0)
+            self._replica.enable_agreement(salt=random.SystemRandom().getrandbits(64))
             self._replica.enable_latency_sampling(LATENCY_SAMPLE_INTERVAL_SECONDS)
             self._host_watermark = HostWatermark(host_watermark_path(spec.directory, identity))
             self.guard = self._guard_disk(identity, store, is_new_disk=create)

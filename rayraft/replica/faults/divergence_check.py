@@ -27,7 +27,6 @@ from rayraft.raft.reads import FOREVER
 from rayraft.raft.types import NO_NODE, AnyMessage, Entry, NodeId, StateDigest, total_entry_size
 from rayraft.replica.config import ReplicaConfig
 from rayraft.replica.faults.divergence import Divergence, TaggedVerdict, Verdict, comparable_part, make_verdict
-from rayraft.replica.faults.early_check import SAMPLES_TAG, EarlyCheck
 from rayraft.replica.faults.health import HaltReason, StateHealth
 from rayraft.replica.memory.forked import ChildFailed
 from rayraft.replica.memory.pausing import ApplyPause
@@ -47,6 +46,7 @@ MAX_DIGEST_TIME_SHARE = 0.002  # maximum fraction of a node's time spent on dige
 # Maximum fraction of its time that a leader with no headroom to fork pauses for digests triggered by entry count.
 MAX_PAUSED_TIME_SHARE = 0.1
 MUTATING_QUERY_SEARCH_ID = 0  # a pseudo-index that identifies the search for queries that modify the state
+_SAMPLES_TAG = "samples"  # of a message from a node of 1.3 that holds no state digest
 _NO_DIGEST = b""  # in a report or a result
 
 
@@ -116,7 +116,6 @@ class DivergenceCheck:
         self.digester = digester
         self._digested_index = 0  # the digest point that ``digester`` works on, or `MUTATING_QUERY_SEARCH_ID`
         self._on_divergence = on_divergence
-        self.early = EarlyCheck(raft, machine, send)
         self._interval_entries = config.digest_entries  # entries between digest points; 0 disables them
         snapshot_index = store.snapshot().index
         self._last_digest_seconds = 0.0  # duration of this node's last digest as the leader, in seconds
@@ -151,7 +150,6 @@ class DivergenceCheck:
         """Collect this node's finished state digest. On the leader, also investigate a mismatch with no majority."""
         self._poll_digester()
         divergence = self._health.divergence
-        self.early.report(divergence)
         if divergence is not None and not divergence.by_majority and not divergence.culprit and self._raft.is_leader:
             self._investigate_divergence(divergence)
 
@@ -237,7 +235,9 @@ class DivergenceCheck:
         voter_counts = [len(voters) for voters in (configuration.voters, configuration.outgoing) if voters]
         spare_voters = min(count - majority(count) for count in voter_counts)
         group_size = max(1, spare_voters)
-        return 1 + followers.index(raft.id) // group_size
+        # A leader of a user's class cannot reply while all followers wait, so the first ones start when it does.
+        first_position = 0 if self._machine.observer.results.latest.entry else 1
+        return first_position + followers.index(raft.id) // group_size
 
     def _delay_digest(self, seconds: float) -> None:
         """Start the digest in ``seconds``. Until then, apply nothing after the digest point (invariant 1)."""
@@ -259,6 +259,9 @@ class DivergenceCheck:
         self._digested_index = self.latest_digest_index
         pauses_before = self._apply_pause.pause_count
         tag = self._machine.digest_tag
+        results = self._machine.observer.results.latest
+        if results.entry:  # between nodes with different results, `rayraft.replica.agreement` decides
+            tag += f"/{results.exact:x}"
         if tag:
             self._comparison.tags[self._raft.id] = tag
         self.digester.start(self._machine.tagged_digest, self._apply_pause.at(self._digested_index))
@@ -371,7 +374,8 @@ class DivergenceCheck:
             comparison.early_verdict = None
         self.verified_index = max(self.verified_index, index)
         query_guard = self._machine.queries.guard
-        if self._health.halted is not None and query_guard is not None:
+        halt = self._health.halted
+        if halt is not None and not halt.is_for_results and query_guard is not None:
             # Find out whether a query caused the halt. The search modifies the state, so only a child may run it.
             self._digested_index = MUTATING_QUERY_SEARCH_ID
             self.digester.start(query_guard.find_mutating_queries, pause=None)
@@ -506,14 +510,13 @@ class DivergenceCheck:
         return True
 
     def on_digest_report(self, message: StateDigest) -> None:
-        """Record a follower's digest for the current comparison, or pass a peer's samples to the early check."""
+        """Record a follower's digest for the current comparison."""
         if message.tagged is None:  # the sender has no tag
             tag = UNTAGGED
             digest = message.digest
         else:
             tag, digest = message.tagged
-        if tag == SAMPLES_TAG:
-            self.early.on_samples(message.src, digest)
+        if tag == _SAMPLES_TAG:
             return
         progress = self._raft.progress.get(message.src)  # only a leader has any
         if message.index == self.latest_digest_index and progress is not None and not progress.witness:

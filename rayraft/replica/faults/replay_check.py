@@ -41,7 +41,7 @@ MAX_UNCONFIRMED_OUTCOMES = 10_000  # the log of an older version confirms none
 MAX_ERROR_CHARS = 300
 
 
-def _override_advice(level: ReplayCheckLevel) -> str:
+def override_advice(level: ReplayCheckLevel) -> str:
     return (
         f"Settings(replay_check={level!r}). On the command line, pass `--replay-check {level}` to `rayraft restore`, "
         "or to `rayraft retry` while the nodes are running"
@@ -95,10 +95,11 @@ class ReplayCheck:
     def archive_goal(self, base_term: int) -> int:
         """Return the ``snapshot_goal`` for an archive whose snapshot is from ``base_term``.
 
-        A loaded snapshot does not tell whether the versions changed before it, so any change of leader counts.
+        A loaded snapshot does not tell whether the versions changed before it, so any change of leader counts. Nor can
+        a restore replay a nondeterministic command.
         """
         index, term = self._restored
-        return max(self.snapshot_goal, index if base_term < term else 0)
+        return max(self.snapshot_goal, index if base_term < term else 0, self._machine.observer.results.salted_at)
 
     def on_state_replaced(self) -> None:
         """Forget the stored outcomes, because they may come from an incorrect state."""
@@ -126,7 +127,8 @@ class ReplayCheck:
         after = max(reported, self._confirmed)
         self._reported = (self._raft.term, self._executed)
         outcomes = {index: outcome for index, (outcome, _) in self._unconfirmed.items() if index > after}
-        return ExecutionRecord(after, self._executed, outcomes, versions)
+        agreed = self._machine.observer.results.to_log
+        return ExecutionRecord(after, self._executed, outcomes, versions, agreed if agreed.entry else None)
 
     def take_due_report(self) -> bool:
         """Return whether the leader must propose an entry only for its record.
@@ -230,12 +232,12 @@ class ReplayCheck:
                 f"the log cannot be replayed safely, because {problem}. Other commands in it ran with other versions "
                 "than this one, and no snapshot separates them yet, so no version can replay them all. The data is "
                 "intact. If the versions compute the same results, take that snapshot by starting or restoring the "
-                f"group once with {_override_advice('outcomes')}"
+                f"group once with {override_advice('outcomes')}"
             )
         return (
             f"the log cannot be replayed safely, because {problem}. The data is intact. Start or restore the group "
             "with the old versions, shut it down so that it takes a snapshot, and then upgrade. If the new versions "
-            f"compute the same results, start or restore it once with {_override_advice('outcomes')}"
+            f"compute the same results, start or restore it once with {override_advice('outcomes')}"
         )
 
     def _has_mixed_versions(self, entry: Entry) -> bool:
@@ -286,7 +288,7 @@ class ReplayCheck:
             f"the replay of the log differs: {problem}. Changed packages: {changed or 'none'}. The data is intact. "
             "Restore the packages, files and variables that the command used, and start or restore the group again. "
             "To accept the different state, which can lose acknowledged writes, do that once with "
-            f"{_override_advice('off')}"
+            f"{override_advice('off')}"
         )
 
     def _tolerate(self, problem: str) -> None:

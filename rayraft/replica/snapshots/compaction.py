@@ -48,6 +48,8 @@ class Compaction:
     6. For a state on disk, a leader keeps the entries that a follower needs while they are smaller than the snapshot.
     7. A snapshot that only shortens the replay never causes the exception in 3, and is not taken while an older one is
        being sent or uploaded, because all snapshots are kept until then.
+    8. A snapshot is recorded only if it has a leader's results (`StateHealth.matched_results`). One that a leader takes
+       to impose its state (`rayraft.replica.agreement.leader`) needs no comparison.
     """
 
     def __init__(
@@ -91,6 +93,8 @@ class Compaction:
         self._leadership_transfer_attempted = False  # for the snapshot that is due
         self._first_index_to_keep = 0  # the first log index to keep once the snapshot in progress is durable
         self._pending_snapshot: SnapshotMeta | None = None  # durable, but not recorded until it is verified
+        self._results_index = 0  # of the last results in the snapshot that is being saved or pending
+        self._salt_index = 0  # likewise, of the last salt
         self.pinned_snapshot: SnapshotMeta | None = None  # being uploaded, so it and the log after it are kept
         self.has_work = True  # whether `compact_if_due` may have work to do
         self.last_snapshot_error = ""  # why the last snapshot could not be saved or received
@@ -122,6 +126,12 @@ class Compaction:
         """Drop any snapshot that is requested or not yet recorded in the log store, because the state is incorrect."""
         self._pending_snapshot = None
         self._snapshot_requested = False
+
+    def abandon_snapshot(self) -> None:
+        """Like `drop_pending_snapshot`, but also stop saving one, and delete what has been saved."""
+        self._snapshotter.close()
+        self.drop_pending_snapshot()
+        self._snapshots.discard_except(self._store.snapshot())
 
     # --- restoring from a snapshot ------------------------------------------------------------------------------------
 
@@ -182,6 +192,10 @@ class Compaction:
         return self.has_work and (self._snapshotter.busy or self._needs_snapshot())
 
     @property
+    def recorded_index(self) -> int:
+        return self._store.snapshot().index
+
+    @property
     def unverified_snapshot_index(self) -> int:
         """Return the index of the snapshot that is waiting to be verified against other replicas, or 0."""
         return self._pending_snapshot.index if self._pending_snapshot is not None else 0
@@ -209,9 +223,9 @@ class Compaction:
         return self._pending_snapshot is None and not self.is_snapshot_in_use  # invariant 7
 
     def _needs_snapshot(self) -> bool:
-        return self._health.halted is None and (
-            self._snapshot_requested or self._snapshot_due() or self._is_replay_too_long()
-        )
+        if self._health.halted is not None or self._health.wanted_snapshot:
+            return False
+        return self._snapshot_requested or self._snapshot_due() or self._is_replay_too_long()
 
     def _may_start_snapshot(self) -> bool:
         """Return whether a snapshot can start. A leader first hands over if the snapshot would pause it for long."""
@@ -281,7 +295,7 @@ class Compaction:
         index = self._raft.log.applied
         term = self._raft.log.term(index)
         configuration = self._raft.log.configurations.in_effect_at(index)
-        if self._snapshotter.busy or self._health.halted is not None:
+        if self._snapshotter.busy or self._health.halted is not None or self._health.wanted_snapshot:
             return
         is_already_saved = index <= self._store.snapshot().index or index == self.unverified_snapshot_index
         if term is None or is_already_saved:
@@ -290,6 +304,8 @@ class Compaction:
             return
 
         self._pending_snapshot = None  # the new one supersedes it
+        self._results_index = self._machine.observer.results.latest.entry
+        self._salt_index = self._machine.observer.results.salted_at
         if not self._machine.is_in_memory:
             self._interval_bytes[index] = self._interval.log_bytes
             self._machine.collect_garbage()
@@ -308,8 +324,9 @@ class Compaction:
                 self._pending_snapshot = saved
                 self._last_snapshot_seconds = self._raft.now - self._snapshot_began_at
         # Without a pending snapshot, the unverified index is 0. The test then passes, but the call does nothing.
-        compares_states = bool(self._config.digest_entries)
-        if not compares_states or self.unverified_snapshot_index <= self._divergence_check.verified_index:
+        is_imposed = self._salt_index > self.recorded_index
+        needs_comparison = bool(self._config.digest_entries) and not is_imposed
+        if not needs_comparison or self.unverified_snapshot_index <= self._divergence_check.verified_index:
             self._record_snapshot_and_compact()
 
     def record_snapshot_for_halted_peer(self, index: int) -> None:
@@ -323,6 +340,8 @@ class Compaction:
 
     def _record_snapshot_and_compact(self) -> None:
         """Record the pending snapshot and compact the log. Do nothing without one that is newer than the recorded."""
+        if self._results_index > self._health.matched_results:  # invariant 8
+            return
         snapshot = self._pending_snapshot
         self._pending_snapshot = None
         if snapshot is None or snapshot.index <= self._store.snapshot().index:

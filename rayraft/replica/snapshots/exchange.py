@@ -8,7 +8,7 @@ from rayraft.errors import DiskFull
 from rayraft.raft.raft import Raft
 from rayraft.raft.ready import Ready
 from rayraft.raft.types import AnyMessage, InstallSnapshot, InstallSnapshotResponse, SnapshotMeta, SnapshotRequest
-from rayraft.replica.faults.health import HaltReason, StateHealth
+from rayraft.replica.faults.health import Halt, HaltReason, StateHealth
 from rayraft.replica.snapshots.compaction import Compaction
 from rayraft.replica.snapshots.transfer import SnapshotReceiver, SnapshotSender
 from rayraft.replica.status import Counters
@@ -90,10 +90,16 @@ class SnapshotExchange:
 
     # --- follower -----------------------------------------------------------------------------------------------------
 
+    def request_snapshot(self, index: int) -> None:
+        """Ask the leader for a snapshot at ``index`` or later."""
+        raft = self._raft
+        self._send([SnapshotRequest(raft.term, raft.id, raft.leader, index)])
+
     def on_chunk(self, message: InstallSnapshot) -> None:
         halted, compaction = self._health.halted, self._compaction
         needed = halted is not None and halted.can_rebuild_from(message.snapshot)
-        known = message.snapshot.index <= self._raft.log.commit and not needed
+        is_wanted = halted is None and 0 < self._health.wanted_snapshot <= message.snapshot.index
+        known = message.snapshot.index <= self._raft.log.commit and not (needed or is_wanted)
         held, whole = message.total, message.snapshot if known else None
         if whole is None and message.total == 0:  # sent only to witnesses, which may not know their role yet
             self._last_witness_snapshot = whole = message.snapshot
@@ -109,6 +115,10 @@ class SnapshotExchange:
         if whole is not None:
             if needed and halted is not None:
                 halted.rebuild_snapshot = whole
+            elif is_wanted:  # the state is replaced as that of a diverged node is, normally within this turn
+                index = whole.index
+                halt = Halt(HaltReason.OUTDATED, index, self._raft.now, index, whole, is_for_results=True)
+                self._health.halted = halt
             self._raft.step(message)
 
     def install(self, ready: Ready) -> None:

@@ -119,13 +119,16 @@ def test_wait_without_a_timeout_ends_if_nothing_happens(group: Operated, caplog:
     assert "it makes no progress" in caplog.text
 
 
-def test_stop_reports_a_divergence_that_no_reply_has_carried(group: Operated, caplog: pytest.LogCaptureFixture) -> None:
+def test_stop_reports_a_warning_that_no_reply_has_carried(group: Operated, caplog: pytest.LogCaptureFixture) -> None:
     warn_once.cache_clear()
-    for replica in group.replicas.values():
-        replica.divergence_check.early.enable(compares=True)
-    group.caller.run(group.elect(), "locate")
+    group.elect().machine.observer.mark_nondeterministic("locate", is_certain=True)
     group.take()
     assert caplog.text.count("Ticking.locate is not deterministic") == 1
+
+
+def test_stop_warns_of_replicas_that_differ(group: Operated, caplog: pytest.LogCaptureFixture) -> None:
+    group.caller.run(group.elect(), "locate")
+    group.take()
     assert "differs from what callers were told" in caplog.text
     assert "No data is lost" not in caplog.text
 

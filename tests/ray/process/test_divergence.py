@@ -6,14 +6,14 @@ The wrong node is found, named in the status and rebuilt, and the command is nam
 from __future__ import annotations
 
 import os
-import random
 import signal
 from collections.abc import Callable
 
 import pytest
 
 import rayraft
-from rayraft.ray.admin.group_status import status_rows
+from rayraft.machine.checks.observer import FIRST_CALLS
+from rayraft.ray.admin.group_status import GroupStatus
 from rayraft.ray.spec import NodeState
 from tests.ray.recorded import Recorded
 from tests.ray.support import assert_equal_states, report, signal_node
@@ -25,7 +25,7 @@ SETTINGS = rayraft.Settings(digest_entries=10)
 
 
 class Odd:
-    """Has two ways to be wrong: in one process among several, and by chance in all of them."""
+    """Has two ways to be wrong: in one process among several, and in all of them."""
 
     def __init__(self) -> None:
         self.notes: list[object] = []
@@ -40,8 +40,8 @@ class Odd:
         self.notes[-1] = os.getpid() == pid
 
     @rayraft.command
-    def note_chance(self, sides: int) -> None:
-        self.notes[-1] = random.SystemRandom().randrange(sides)
+    def note_own_process(self) -> None:
+        self.notes[-1] = os.getpid()
 
     @rayraft.query
     def kept(self) -> int:
@@ -62,12 +62,10 @@ def keep_until(odd: Recorded, condition: Callable[[], object], what: str) -> Non
 def test_diverged_node_is_rebuilt_and_a_nondeterministic_command_is_named(start_group: Start) -> None:
     odd = start_group(Odd, "odd", settings=SETTINGS, timeout=60)
     leader_whose_state_differs_is_rebuilt(odd)
-    odd.note_chance(1 << 60)
-    with pytest.raises(rayraft.StateDiverged, match=r"note_chance\(1152921504606846976\) .*is not deterministic"):
-        odd.cluster.wait_until_equal(60)
-    assert any("note_chance" in str(row["error"]) for row in status_rows(odd.cluster.status()))
-    errors = [item.error for node in odd.cluster.nodes if (item := report(odd, node)) is not None]
-    assert any(isinstance(error, rayraft.StateDiverged) for error in errors)
+    odd.note_own_process()
+    assert_equal_states(odd)
+    [warning] = GroupStatus(odd.cluster.status()).warnings()
+    assert warning.startswith("Odd.note_own_process is not deterministic")
 
 
 def leader_whose_state_differs_is_rebuilt(odd: rayraft.Handle) -> None:
@@ -76,6 +74,8 @@ def leader_whose_state_differs_is_rebuilt(odd: rayraft.Handle) -> None:
     recorded.keep(1)
     found = report(odd, leader)
     assert found is not None
+    for _ in range(FIRST_CALLS):  # so that no sample shows what the next call does
+        odd.note_process(0)
     odd.note_process(found.pid)  # the leader's state is wrong from here on
 
     def rebuilt() -> bool:

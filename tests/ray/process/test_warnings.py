@@ -34,7 +34,7 @@ def test_caller_is_warned_after_one_call_without_links(start_group: Any, caplog:
     with pytest.raises(rayraft.BadCall, match="cannot submit Ray work"):
         frontier.dispatch()
     frontier.take()
-    until(lambda: frontier.size() and "Frontier.take is not deterministic, and made self.todo" in caplog.text)
+    until(lambda: frontier.size() and "Frontier.take is not deterministic" in caplog.text)
     frontier.cluster.shutdown()
-    assert caplog.text.count("the replicas of Frontier have diverged") == 1
-    assert "No data is lost" not in caplog.text
+    assert caplog.text.count("Frontier.take is not deterministic") == 1
+    assert "differs from what callers were told" not in caplog.text

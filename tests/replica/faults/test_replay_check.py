@@ -326,5 +326,6 @@ def test_halted_group_stays_quiet() -> None:
     assert before[0] <= 6
 
 
-def test_marker_fits_in_one_sector() -> None:
-    assert ctypes.sizeof(CrashRecord) <= 512
+def test_each_part_of_the_marker_fits_in_one_sector() -> None:
+    assert CrashRecord.accepted_term.offset == 512  # type: ignore[attr-defined]
+    assert ctypes.sizeof(CrashRecord) <= 1024

@@ -1,0 +1,158 @@
+"""A running checksum of the results of a user's commands, by which replicas tell whether they computed the same ones.
+
+Logs and snapshots contain these checksums, so a change to how a result is hashed needs a new level of the rules.
+"""
+
+from __future__ import annotations
+
+import zlib
+from bisect import bisect_left
+from typing import Any, NamedTuple
+
+import msgspec
+
+from rayraft.machine.calls import Pickled, Raised
+from rayraft.machine.hashing.content import state_content
+from rayraft.machine.hashing.digest import digest_of
+from rayraft.machine.pickling.arguments import PLAIN_TYPES
+
+MIN_HISTORY = 4096  # checksums that are kept for followers that lag
+MAX_ITEMS_HASHED_SEPARATELY = 1000
+_RAISED = b"raised"  # stands for any exception, whose message may hold an address
+_NOT_HASHABLE = b"not hashable"
+_BYTE_SUM_MASK = 0xFFFF  # the low half of an Adler-32 checksum is the sum of the bytes
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class Checksum(NamedTuple):
+    """Stands for all results up to the log index ``entry``. ``unordered`` ignores the order within each result."""
+
+    entry: int
+    exact: int
+    unordered: int
+
+
+NO_CHECKSUM = Checksum(0, 0, 0)
+
+
+class ResultChain:
+    """The checksums of one replica. They start at the first command that is observed.
+
+    A *salt* is a number that no other process has. Once it is mixed in, another replica can get the same checksum only
+    by loading this replica's snapshot. That marks a state which a replay would not reproduce.
+
+    1. ``history`` is ordered by index, and ends with ``latest``.
+    2. Without a salt, the checksums depend only on the results, not on how the calls were grouped into packets.
+    """
+
+    def __init__(self) -> None:
+        self.is_in_use = False
+        self.salt = 0
+        self.must_salt = False  # at the end of the next entry
+        self.keep_from: int | None = None  # the lowest index that may still be looked up, if any
+        self.logged = NO_CHECKSUM  # the latest one that the applied log shows to be agreed
+        self.to_log = NO_CHECKSUM  # the latest one that this replica has seen agreed as the leader
+        self.restart_count = 0
+        self.restart(NO_CHECKSUM, salted_at=0)
+
+    def restart(self, checksum: Checksum, salted_at: int) -> None:
+        """Continue from the checksum of a snapshot."""
+        self.restart_count += 1
+        self.latest = checksum
+        self.salted_at = salted_at  # the index of the last salt
+        self.history = [checksum]
+        self._commands: list[set[str]] = [set()]  # those that ran in each entry of ``history``
+        self._exact = checksum.exact
+        self._unordered = checksum.unordered
+        self.entry_commands: set[str] = set()  # those that have run in the current entry
+        self._object_bytes = _NOT_HASHABLE
+        self.must_salt = False
+        self.is_in_use |= checksum.entry > 0
+
+    def hash_object(self, result: Any) -> None:
+        """Hash a result that is about to be pickled, because equal objects can have different pickles."""
+        try:
+            self._object_bytes = _comparable_bytes(result)
+        except Exception:  # the object's hooks may raise anything
+            self._object_bytes = _NOT_HASHABLE
+
+    def add(self, command: str, result: Any) -> None:
+        """Add a result in the form in which it is sent. A pickled one has been passed to `hash_object`."""
+        kind = type(result)
+        if kind is bytes:
+            data = result
+        elif kind is Pickled:
+            data = self._object_bytes
+            self._object_bytes = _NOT_HASHABLE  # a stored result of an idempotency key is not hashed again
+        elif kind is Raised:
+            data = _RAISED
+        else:
+            try:
+                data = _encode(result)
+            except (OverflowError, UnicodeEncodeError, TypeError, msgspec.EncodeError):
+                data = digest_of(result)
+        self._exact = zlib.crc32(data, self._exact)
+        byte_sum = zlib.adler32(data) & _BYTE_SUM_MASK
+        self._unordered = zlib.crc32(b"%d" % byte_sum, self._unordered)
+        self.entry_commands.add(command)
+
+    def end_entry(self, index: int) -> None:
+        """Record the checksum after the entry at ``index``."""
+        if self.must_salt:
+            self.must_salt = False
+            self.salted_at = index
+            self._exact = zlib.crc32(b"%d" % self.salt, self._exact)
+        self.is_in_use = True
+        self.latest = Checksum(index, self._exact, self._unordered)
+        self.history.append(self.latest)
+        self._commands.append(self.entry_commands)
+        self.entry_commands = set()
+        if len(self.history) % MIN_HISTORY == 0:
+            self._trim()
+
+    def _trim(self) -> None:
+        count = len(self.history) - MIN_HISTORY
+        if self.keep_from is not None:
+            count = min(count, self._position(self.keep_from))
+        if count > 0:
+            del self.history[:count]
+            del self._commands[:count]
+
+    def _position(self, index: int) -> int:
+        """Return the position in ``history`` of the checksum that was current at ``index``, or -1."""
+        return bisect_left(self.history, (index + 1,)) - 1
+
+    def at(self, index: int) -> Checksum:
+        """Return the checksum that was current at the applied entry ``index``, or `NO_CHECKSUM` if it is forgotten."""
+        if index >= self.latest.entry:
+            return self.latest
+        position = self._position(index)
+        return self.history[position] if position >= 0 else NO_CHECKSUM
+
+    def has(self, checksum: Checksum) -> bool:
+        """Return whether this replica has computed the results that ``checksum`` stands for."""
+        return self.at(checksum.entry).exact == checksum.exact
+
+    def commands_between(self, after: int, last: int) -> list[str]:
+        """Return the commands that ran after the entry at ``after``, up to that at ``last``."""
+        entries = self._commands[self._position(after) + 1 : self._position(last) + 1]
+        return sorted(set[str]().union(*entries))
+
+
+def _comparable_bytes(result: Any) -> bytes:
+    """Return bytes that are equal for equal results, and that are only permuted if the result's items are."""
+    kind = type(result)
+    if kind not in (list, tuple, dict) or len(result) > MAX_ITEMS_HASHED_SEPARATELY:
+        return digest_of(result, state_content)
+    items = result.items() if kind is dict else result
+    return b"".join(map(_comparable_item, items))
+
+
+def _comparable_item(item: Any) -> bytes:
+    is_flat = type(item) in PLAIN_TYPES or (type(item) is tuple and PLAIN_TYPES.issuperset(map(type, item)))
+    if is_flat:
+        try:
+            return _encode(item)  # several times as fast as a digest
+        except (OverflowError, UnicodeEncodeError, msgspec.EncodeError):
+            pass
+    return digest_of(item, state_content)
