@@ -8,18 +8,21 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
+from collections import deque
 from collections.abc import Collection, Mapping, Sequence
-from datetime import timedelta
+from datetime import date, timedelta
 from decimal import Decimal
 from enum import Enum
 from fractions import Fraction
+from pathlib import PurePath
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 from rayraft.errors import BadConfiguration
 from rayraft.machine.pickling.arguments import PLAIN_TYPES
+from rayraft.machine.pickling.fidelity.survey import is_subclass
 
-_SCALAR_TYPES = PLAIN_TYPES | {complex, Decimal, Fraction, timedelta}
+_SCALAR_TYPES = PLAIN_TYPES | {complex, Decimal, Fraction, date, range, timedelta}
 _NOT_PLAIN = ...  # stands for a value that is not compared, and keeps its identity when pickled
 
 
@@ -60,12 +63,16 @@ def _plain_part(value: Any, parents: tuple[int, ...]) -> Any:
     """Copy ``value`` with `_NOT_PLAIN` for its other parts. ``parents`` has the IDs of the containers around it."""
     if type(value) in _SCALAR_TYPES:
         return value
+    if isinstance(value, PurePath):
+        return str(value)
+    if is_subclass(type(value), "numpy", "generic"):
+        return value.item() if type(value.item()) in _SCALAR_TYPES else _NOT_PLAIN
     if id(value) in parents:  # it contains itself
         return _NOT_PLAIN
     parents = (*parents, id(value))
     if isinstance(value, Enum):
         return _plain_part(value.value, parents)
-    if isinstance(value, (list, tuple)):
+    if isinstance(value, (list, tuple, deque)):
         items = tuple(_plain_part(item, parents) for item in value)
         return _NOT_PLAIN if _has_nothing_plain(items) else items
     if isinstance(value, (set, frozenset)):
@@ -74,10 +81,20 @@ def _plain_part(value: Any, parents: tuple[int, ...]) -> Any:
     if isinstance(value, dict):
         entries = {_plain_key(key, parents): _plain_part(item, parents) for key, item in value.items()}
         return _NOT_PLAIN if _NOT_PLAIN in entries or _has_nothing_plain(entries.values()) else entries
-    if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        names = [field.name for field in dataclasses.fields(value) if field.compare]
+    if names := _compared_fields(value):
         return SimpleNamespace(**{name: _plain_part(getattr(value, name, _NOT_PLAIN), parents) for name in names})
     return _NOT_PLAIN
+
+
+def _compared_fields(value: Any) -> list[str]:
+    """Return the fields of a dataclass, an attrs class, a Pydantic model or a namespace."""
+    kind = type(value)
+    if dataclasses.is_dataclass(kind):
+        return [field.name for field in dataclasses.fields(kind) if field.compare]
+    if kind is SimpleNamespace or is_subclass(kind, "argparse", "Namespace"):
+        return [*vars(value)]
+    attrs_fields = [field.name for field in getattr(kind, "__attrs_attrs__", ()) if field.eq]
+    return attrs_fields or [*getattr(kind, "__pydantic_fields__", ())]
 
 
 def _plain_key(key: Any, parents: tuple[int, ...]) -> Any:

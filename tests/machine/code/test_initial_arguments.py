@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import math
 import pickle
+from argparse import Namespace
+from collections import deque
 from dataclasses import dataclass
+from datetime import date
 from decimal import Decimal
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -54,6 +58,8 @@ def cycle() -> list[Any]:
         ({Config(1)}, {Config(1)}),
         (Config(1, object()), Config(1, object())),
         (cycle(), cycle()),
+        (Path("a"), "a"),
+        (Namespace(rate=1), Namespace(rate=1, verbose=True)),
     ],
 )
 def test_equal_and_opaque_values_are_unchanged(old: Any, new: Any) -> None:
@@ -73,10 +79,24 @@ def test_equal_and_opaque_values_are_unchanged(old: Any, new: Any) -> None:
         ({"a": 1}, {"a": 1, "b": 1}),
         ({"rate": 1, "model": object()}, {"rate": 2, "model": object()}),
         (Config(1, object()), Config(2, object())),
+        (Path("a"), Path("b")),
+        (date(2020, 1, 1), date(2020, 1, 2)),
+        (range(2), range(3)),
+        (deque([1]), deque([2])),
+        (Namespace(rate=1), Namespace(rate=2)),
     ],
 )
 def test_other_plain_values_are_changed(old: Any, new: Any) -> None:
     assert changed(old, new) == ["stock"]
+
+
+@pytest.mark.long
+def test_numbers_and_records_of_libraries_are_compared() -> None:
+    numpy, attrs, pydantic = map(pytest.importorskip, ("numpy", "attrs", "pydantic"))
+    model = pydantic.create_model("Model", rate=(int, ...))
+    for make in (numpy.float64, numpy.int32, attrs.make_class("Record", ["rate"]), lambda rate: model(rate=rate)):
+        assert changed(make(1), make(1)) == []
+        assert changed(make(1), make(2)) == ["stock"]
 
 
 def test_defaults_count_for_parameters_that_only_one_call_passes() -> None:
