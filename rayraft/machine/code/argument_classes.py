@@ -53,9 +53,7 @@ class ArgumentClasses:
     """The stored classes. ``call_names`` has the classes that replace a client's by name, without a comparison."""
 
     def __init__(self) -> None:
-        self._is_started = (
-            False  # whether they include the classes that entries of earlier rules have left in the state
-        )
+        self._is_started = False  # whether they include those that entries of earlier rules have left in the state
         self._is_enabled = False  # built-in classes keep users' values pickled
         self.call_names = ShippedClasses()
         self._classes: dict[Definition, type] = {}

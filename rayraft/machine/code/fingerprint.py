@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, TypeAlias
 from rayraft.formats.stored_names import stored_name
 from rayraft.machine.code.functions import (
     closure_values,
+    mentioned_names,
     nested_code_objects,
     parse_source,
     underlying_functions,
@@ -198,9 +199,7 @@ class _ClassFingerprinter:
     def _record_module(self, module: ModuleType, referrer: FunctionType) -> Any:
         if module.__name__ not in self._user_modules:
             return module.__name__
-        used = sorted(
-            {name for code in nested_code_objects(referrer.__code__) for name in code.co_names} & vars(module).keys()
-        )
+        used = sorted(mentioned_names(referrer.__code__) & vars(module).keys())
         return [self._record_global(module.__name__, each, vars(module)[each], referrer) for each in used]
 
     def _record_functions(self, value: Any, functions: list[FunctionType], is_inner: bool) -> Any:

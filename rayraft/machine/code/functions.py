@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import ast
+import dis
 import inspect
 import textwrap
 import threading
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, lru_cache
 from types import CodeType, FunctionType
 from typing import Any
 
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.user_class import MARK_ATTRIBUTE
 
+CONSTRUCTORS = frozenset({"__new__", "__init__", "__post_init__", "__attrs_post_init__", "model_post_init"})
 _parse_lock = threading.Lock()
 
 
@@ -57,6 +59,17 @@ def nested_code_objects(code: CodeType) -> Iterator[CodeType]:
     for item in code.co_consts:
         if isinstance(item, CodeType):
             yield from nested_code_objects(item)
+
+
+def mentioned_names(code: CodeType) -> set[str]:
+    """Return the globals and attributes that code names."""
+    return {name for each in nested_code_objects(code) for name in each.co_names}
+
+
+@lru_cache(maxsize=1024)
+def assigned_attributes(code: CodeType) -> frozenset[str]:
+    """Return the attributes that code assigns, on any object."""
+    return frozenset(each.argval for each in dis.get_instructions(code) if each.opname == "STORE_ATTR")
 
 
 def used_globals(function: FunctionType) -> dict[str, Any]:

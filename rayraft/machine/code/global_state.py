@@ -13,7 +13,7 @@ from types import FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
 from rayraft.errors import BadConfiguration
-from rayraft.machine.code.modules import Overlay
+from rayraft.machine.code.modules import PACKAGES_OF_HANDLES, Overlay
 from rayraft.machine.code.variables import UNBOUND, Variable, VariableKey, variables_of
 from rayraft.machine.hashing.content import content_digest
 from rayraft.machine.pickling.by_value import pickle_with_visitor
@@ -22,7 +22,6 @@ from rayraft.machine.pickling.locks import is_lock_class
 
 _MAX_COPY_BYTES = 1 << 20  # a copy of the first value is kept in memory up to this pickled size
 _CODE_TYPES = (type, FunctionType, ModuleType)
-_PACKAGES_OF_HANDLES = ("ray", "rayraft")  # their objects are valid in only one cluster
 
 
 class FirstValue(NamedTuple):
@@ -77,7 +76,7 @@ class GlobalState:
 
         def visit(obj: Any) -> tuple[Any, ...] | None:
             kind = type(obj)
-            if kind is self._cls or str(kind.__module__).partition(".")[0] in _PACKAGES_OF_HANDLES:
+            if kind is self._cls or str(kind.__module__).partition(".")[0] in PACKAGES_OF_HANDLES:
                 raise TypeError
             is_code = issubclass(kind, _CODE_TYPES) and obj is not tuple
             return (tuple, ()) if is_code or (may_hold_locks and is_lock_class(kind)) else None

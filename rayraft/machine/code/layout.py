@@ -5,8 +5,10 @@ from __future__ import annotations
 import contextlib
 import copyreg
 import dataclasses
-import dis
+from collections.abc import Mapping
 from typing import Any
+
+from rayraft.machine.code.functions import assigned_attributes
 
 PYDANTIC_PRIVATE, _PYDANTIC_EXTRA = "__pydantic_private__", "__pydantic_extra__"
 
@@ -39,6 +41,13 @@ def set_attribute(obj: Any, name: str, value: Any) -> None:
     object.__setattr__(obj, name, value)
 
 
+def fields_with_own_value(attributes: Mapping[str, Any]) -> set[str]:
+    """Return the fields of a dataclass that every instance has, so that the class attribute is only a default."""
+    fields = attributes.get("__dataclass_fields__", {})
+    instance_field = vars(dataclasses)["_FIELD"]  # as opposed to a ClassVar
+    return {name for name, field in fields.items() if field.init and field._field_type is instance_field}
+
+
 def declared_attributes(cls: type) -> set[str]:
     """Return the attributes that ``cls`` declares as fields or assigns in its constructor, without running it."""
     names = {field.name for field in getattr(cls, "__attrs_attrs__", ())}
@@ -48,9 +57,7 @@ def declared_attributes(cls: type) -> set[str]:
         names.update(getattr(cls, "model_fields", ()), cls.__private_attributes__)
     for base in cls.__mro__:
         if (code := getattr(vars(base).get("__init__"), "__code__", None)) is not None:
-            names.update(
-                instruction.argval for instruction in dis.get_instructions(code) if instruction.opname == "STORE_ATTR"
-            )
+            names.update(assigned_attributes(code))
             if "__init__" not in code.co_names:  # it does not call a base constructor
                 break
     return names

@@ -33,6 +33,7 @@ from rayraft.formats.api_names import old_star_imports
 from rayraft.util.lazy import IMPORT_TIME, load_available
 
 MAIN_MODULE = "__main__"
+PACKAGES_OF_HANDLES = ("ray", "rayraft")  # their objects are valid in only one cluster
 # rayraft's built-in classes are stored like user modules, so that a later version cannot change how stored data
 # behaves.
 KEYVALUE_MODULE = "rayraft.machine.keyvalue"

@@ -83,6 +83,10 @@ def _classify(cls: type) -> tuple[Callable[[Any], RandomGenerator] | None, Calla
     return next(filter(None, adapters), None), length, cls is CodeType or _package_of(cls) in ("rayraft", "logging")
 
 
+def is_random_generator(value: Any) -> bool:
+    return any((_package_of(base), base.__name__) in _ADAPTERS for base in type(value).__mro__)
+
+
 def _is_user_code(code: Any) -> bool:
     name = str(vars(code).get("__name__") if isinstance(code, ModuleType) else getattr(code, "__module__", ""))
     package, file = name.partition(".")[0], str(getattr(sys.modules.get(name), "__dict__", {}).get("__file__"))

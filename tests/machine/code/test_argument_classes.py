@@ -199,6 +199,48 @@ class Item(Priced):
         assert node.run(sender.call("add", "Item()")) == (1, 1)
 
 
+@pytest.mark.parametrize(
+    ("setup", "body"),
+    [
+        ("", "count = 0\n    def __init__(self): Item.count += 1"),
+        ("", "ids = itertools.count()\n    def __init__(self): self.id = next(self.ids)"),
+        ("ids = itertools.count()", "def __init__(self): self.renew()\n    def renew(self): self.id = next(ids)"),
+        ("rng = random.Random()", "def roll(self): return rng.random()"),
+        ("from random import randint", "def __init__(self): self.roll()\n    def roll(self): return randint(1, 6)"),
+        ("from random import random", "def __init__(self): self.roll()\n    def roll(self): return random()"),
+        (
+            "from rayraft.machine.pickling.external_objects import Foreign\n"
+            "worker = Foreign('ActorHandle', random.randbytes(8), b'')",
+            "def notify(self): worker.notify.remote()",
+        ),
+    ],
+    ids=["counter", "class iterator", "global iterator", "generator", "its method", "its C method", "handle"],
+)
+def test_counters_generators_and_handles_are_no_edit(setup: str, body: str) -> None:
+    script = f"{BASE}{setup}\nclass Item(Priced):\n    {body}"
+    node, client = Node(), Client(script=script)
+    for sender in (client, client, client, Client(script=script)):
+        assert node.run(sender.call("add", "Item()")) == (1, 1)
+
+
+def test_counter_that_a_method_reads_is_compared() -> None:
+    script = "class Item:\n    count = 0\n    def __init__(self): Item.count += 1\n    amount = lambda self: self.count"
+    node, client = Node(), Client(script=script)
+    assert node.run(client.call("add", "Item()")) == (1, 1)
+    with pytest.raises(BadCall, match=r"\(in Item.count\)"):
+        node.run(client.call("add", "Item()"))
+
+
+@pytest.mark.parametrize("table", ["[{rate}]", "[{rate}, 10**5000]", "dict(a={rate})"])
+def test_edit_of_a_table_is_refused(table: str) -> None:
+    script = f"TABLE = {table}\nclass Item:\n    amount = lambda self: bool(TABLE)"
+    node = Node()
+    for _ in range(2):
+        assert node.run(Client(script=script).call("add", "Item()")) == (True, 1)
+    with pytest.raises(BadCall, match=r"\(in TABLE\)"):
+        node.run(Client(11, script=script).call("add", "Item()"))
+
+
 def test_nested_namesakes_are_different_classes() -> None:
     nested = "    class Config:\n        size = {0}\n    @dataclass\n    class Line(Priced):\n        size = {0}\n"
     client = Client(script=f"{BASE}class A(Priced):\n{nested.format(1)}class B(Priced):\n{nested.format(2)}")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any, ClassVar
 
 import pytest
@@ -142,6 +143,39 @@ def test_loss_refuses_a_start(make: Callable[[], Any], what: str) -> None:
 def test_copy_of_a_constant_is_saved() -> None:
     machine = ObjectMachine(Holder, (lambda: copy.copy(DEFAULT_POLICY),))
     assert restored(Holder, saved(machine), list)._object.held.retries == 3
+
+
+class Configured:
+    def __init__(self) -> None:
+        self.policy = DEFAULT_POLICY
+
+    @rayraft.command(atomic=True)
+    def relax(self) -> int:
+        self.policy.retries += 1
+        return self.policy.retries
+
+
+@dataclass
+class WithField:
+    policy: Policy = Policy()  # noqa: RUF009
+    relax = Configured.relax
+
+
+@pytest.mark.parametrize("cls", [Configured, WithField])
+def test_constant_that_only_builds_the_object_is_no_loss(cls: type) -> None:
+    machine = ObjectMachine(cls)
+    machine.snapshots.check_picklable()
+    assert run(restored(cls, saved(machine)), "relax") == 4
+
+
+def test_constant_of_a_constructor_that_a_command_calls_is_a_loss() -> None:
+    class Resetting(Configured):
+        @rayraft.command
+        def reset(self) -> None:
+            Configured.__init__(self)
+
+    with pytest.raises(rayraft.BadConfiguration, match="DEFAULT_POLICY"):
+        ObjectMachine(Resetting).snapshots.check_picklable()
 
 
 def test_constant_that_only_the_code_in_the_state_uses_is_no_loss() -> None:

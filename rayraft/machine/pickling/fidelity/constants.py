@@ -3,13 +3,20 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import lru_cache
 from types import FunctionType, ModuleType
 from typing import Any
 from weakref import WeakValueDictionary
 
-from rayraft.machine.code.functions import closure_values, underlying_functions, used_globals
+from rayraft.machine.code.functions import (
+    CONSTRUCTORS,
+    closure_values,
+    mentioned_names,
+    underlying_functions,
+    used_globals,
+)
+from rayraft.machine.code.layout import fields_with_own_value
 from rayraft.machine.code.modules import SITE_DIRECTORIES
 
 # Classes, by ID, that a pickle must not redefine, because that would replace the sentinels that their methods use.
@@ -19,20 +26,45 @@ pinned_classes: WeakValueDictionary[int, type] = WeakValueDictionary()
 @lru_cache(maxsize=64)
 def constants_of(cls: type) -> dict[str, Any]:
     """Return them by name. Snapshots store the names, which omit that of ``cls`` because an upgrade may change it."""
+    found, scopes = _search(cls, lambda scope, name: False)
+    if found:
+        pinned_classes.update({id(scope): scope for scope in scopes if isinstance(scope, type)})
+    return found
+
+
+@lru_cache(maxsize=64)
+def constants_in_use(cls: type) -> set[int]:
+    """Return the IDs of the `constants_of` a class that its code can still reach once the object exists.
+
+    The others can be copied, as in ``self.config = CONFIG``, because nothing can tell the copy from the original.
+    """
+    methods = [member for base in cls.__mro__ for name, member in vars(base).items() if name not in CONSTRUCTORS]
+    functions = [each for method in methods for each in underlying_functions(method)]
+    constructs_again = any(not CONSTRUCTORS.isdisjoint(mentioned_names(each.__code__)) for each in functions)
+
+    def only_constructs(scope: Any, name: str) -> bool:
+        if name in CONSTRUCTORS:
+            return scope in cls.__mro__ and not constructs_again
+        return isinstance(scope, type) and name in fields_with_own_value(vars(scope))
+
+    found, _ = _search(cls, only_constructs)
+    return set(map(id, found.values()))
+
+
+def _search(cls: type, skips: Callable[[Any, str], bool]) -> tuple[dict[str, Any], list[Any]]:
+    """Return the constants by name, and the classes, functions and modules that were searched for them."""
     found: dict[str, Any] = {}
     scopes: list[Any] = [base for base in cls.__mro__ if _is_user_code(base, cls)]
     seen = set(map(id, scopes))
     for scope in scopes:  # grows during iteration
-        for name, value in _named_values(scope, cls):
+        for name, value in _named_values(scope, cls, skips):
             if issubclass(type(value), (type, FunctionType, ModuleType)):
                 if id(value) not in seen and _is_user_code(value, cls):
                     scopes.append(value)
                 seen.add(id(value))
             elif is_compared_by_identity(type(value)):
                 found.setdefault(name, value)
-    if found:
-        pinned_classes.update({id(scope): scope for scope in scopes if isinstance(scope, type)})
-    return found
+    return found, scopes
 
 
 def is_sentinel(constant: Any) -> bool:
@@ -55,7 +87,7 @@ def _is_user_code(scope: Any, cls: type) -> bool:
     return package != "rayraft" and (package == cls.__module__.partition(".")[0] or not is_library)
 
 
-def _named_values(scope: Any, cls: type) -> Iterator[tuple[str, Any]]:
+def _named_values(scope: Any, cls: type, skips: Callable[[Any, str], bool]) -> Iterator[tuple[str, Any]]:
     if isinstance(scope, FunctionType):
         module = "" if scope.__module__ == cls.__module__ else scope.__module__
         for name, value in sorted((used_globals(scope) | closure_values(scope)).items()):
@@ -63,6 +95,8 @@ def _named_values(scope: Any, cls: type) -> Iterator[tuple[str, Any]]:
         return
     prefix = "self" if scope in cls.__mro__ else scope.__name__
     for name, value in sorted(vars(scope).items()):
+        if skips(scope, name):
+            continue
         if not name.startswith("__"):
             yield f"{prefix}.{name}", value
         if isinstance(scope, type):

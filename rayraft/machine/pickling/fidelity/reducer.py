@@ -13,7 +13,7 @@ from typing import Any
 import cloudpickle
 
 from rayraft.machine.pickling.fidelity.arrays import ArrayReducer
-from rayraft.machine.pickling.fidelity.constants import constants_of, is_sentinel
+from rayraft.machine.pickling.fidelity.constants import constants_in_use, constants_of, is_sentinel
 from rayraft.machine.pickling.fidelity.identity import reduce_owner, reduce_owner_method, reduce_sentinel
 from rayraft.machine.pickling.fidelity.losses import HELD_LOCK, MEMORY_VIEW, Losses, constant_identity
 from rayraft.machine.pickling.fidelity.subclasses import PICKLING_HOOKS, overrides, subclass_reducer
@@ -68,7 +68,8 @@ def _reducer_chooser(owners: Sequence[Any], traverse: Traversal, losses: Losses)
         if (name := names.get(id(obj))) is not None:
             if is_sentinel(obj):
                 return reduce_sentinel(name, obj)
-            losses.add(obj, constant_identity(name.lstrip(":")))
+            if id(obj) in constants_in_use(cls):
+                losses.add(obj, constant_identity(name.lstrip(":")))
         return NotImplemented
 
     def reduce_memoryview(view: memoryview) -> Any:
