@@ -96,7 +96,7 @@ class Upgrades:
                 instance.cls, state, loaded, instance.rows.store_open_values, is_migrated=is_migrated
             )
             if recheck:
-                CompatibilityCheck(instance.loaded_class, loaded).recheck_state(object_state(new), state)
+                self._compatibility_with(loaded).recheck_state(object_state(new), state)
             del state
         class_attributes = instance.class_state.changed_attributes()
         instance.use_class(loaded, Upgraded(rollout.version if rollout else instance.version + 1, packed))
@@ -107,6 +107,10 @@ class Upgrades:
         self._mover.after_upgrade(instance.routes)
         record_upgrade(shard, instance.version, rollout)
         return instance.version
+
+    def _compatibility_with(self, loaded: LoadedClass) -> CompatibilityCheck:
+        instance = self._instance
+        return CompatibilityCheck(instance.loaded_class, loaded, instance.services.argument_classes.classes())
 
     def _globals_for(self, loaded: LoadedClass) -> dict[VariableKey, Any]:
         """Return copies of the globals that commands have changed, made of the new version's classes."""
@@ -194,7 +198,7 @@ class Upgrades:
             loaded = instance.load_packed_class(packed)
             is_migrated = self._has_migrated(self._rollout(packed))
             new, *_ = migrate(instance.cls, state, loaded, rows.store_open_values, is_migrated=is_migrated)
-            check = CompatibilityCheck(instance.loaded_class, loaded)
+            check = self._compatibility_with(loaded)
             check.check_state(object_state(new), state)
             check.check_scheduled_calls(self.pickled_timer_calls() if calls is None else calls)
             if not loaded.cls.__module__.startswith("rayraft."):

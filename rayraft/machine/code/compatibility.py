@@ -8,19 +8,21 @@ from __future__ import annotations
 
 import dataclasses
 import reprlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from enum import EnumMeta
 from functools import cache, partial
 from types import FunctionType
 from typing import Any
 
 from rayraft.errors import UpgradeFailed
+from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.calls import decode_msgpack_call, load_call
 from rayraft.machine.code.canonical import qualified_class_name
 from rayraft.machine.code.classes import LoadedClass, not_loadable_error
 from rayraft.machine.code.fingerprint import edited_parts, fingerprint_class
 from rayraft.machine.code.former_names import ModuleAndName, moved_class_hint
 from rayraft.machine.code.functions import nested_code_objects, underlying_functions
+from rayraft.machine.code.layout import attributes_of, declared_attributes
 from rayraft.machine.code.modules import MAIN_MODULE
 from rayraft.machine.code.successors import class_key, definition_digest, shipped_classes
 from rayraft.machine.disk.disk_dict import stored_table_of
@@ -31,6 +33,7 @@ from rayraft.machine.pickling.by_value import pickle_with_visitor
 from rayraft.machine.pickling.locks import reduce_lock
 from rayraft.machine.pickling.recursion import dumping_state, with_deep_stack
 from rayraft.machine.pickling.unpickling import ShippedClasses, loads
+from rayraft.machine.wire.requests import RENAMED_FIELD_RULES
 
 
 def visit_objects(value: Any, visit: Callable[[Any], None]) -> None:
@@ -53,8 +56,14 @@ def visit_objects(value: Any, visit: Callable[[Any], None]) -> None:
 class CompatibilityCheck:
     """Compares stored data with the classes of an upgrade. Its methods raise UpgradeFailed or ClassNotLoadable."""
 
-    def __init__(self, old: LoadedClass, new: LoadedClass) -> None:
+    def __init__(self, old: LoadedClass, new: LoadedClass, argument_classes: Sequence[type]) -> None:
+        """``argument_classes`` are the script classes that commands have stored."""
         self._old, self._new = old, new
+        # The methods of a dataclass with slots refer to a namesake without them, which has no objects.
+        with_slots = {class_key(cls) for cls in argument_classes if "__slots__" in vars(cls)}
+        self._argument_classes = [
+            cls for cls in argument_classes if "__slots__" in vars(cls) or class_key(cls) not in with_slots
+        ]
         self._old_modules, self._new_modules = _stored_modules(old.names), _stored_modules(new.names)
         old_keys = set(map(class_key, shipped_classes(old.names)))
         self._added_classes = [cls for cls in shipped_classes(new.names) if class_key(cls) not in old_keys]
@@ -73,7 +82,8 @@ class CompatibilityCheck:
 
     def recheck_state(self, state: Any, old_state: bytes) -> None:
         """Like `check_state`, but read only the tables with a class that some of its old objects would not fit."""
-        if not any(map(self._is_incompatible, map(self._successor, shipped_classes(self._old.names)))):
+        known = [*shipped_classes(self._old.names), *self._argument_classes]
+        if not any(map(self._is_incompatible, map(self._successor, known))):
             return
         tables: list[StoredTable] = []
         visit_objects(state, partial(self._visit_state, tables))
@@ -98,6 +108,7 @@ class CompatibilityCheck:
         return (
             bool(self._objection(cls))
             or lacks_default
+            or bool(self._dropped_fields(cls))
             or any(_narrows(old, cls) for old in predecessors if old is not None)
         )
 
@@ -162,6 +173,25 @@ class CompatibilityCheck:
                 f"{where} contains a {type(obj).__name__} without the new field {', '.join(missing)}. Set it in "
                 "__setstate__ or in __rayraft_migrate__, or in a dataclass give it a plain default"
             )
+        if obj is not cls and (dropped := self._dropped_fields(cls)):
+            self._check_renamed_fields(where, obj, dropped)
+
+    def _check_renamed_fields(self, where: str, obj: Any, dropped: list[str]) -> None:
+        """Refuse an object that would answer with the default of a new field, while it has one that is gone."""
+        own = attributes_of(obj)
+        added = [name for name in self._new_fields(type(obj)) if name not in own]
+        stranded = [name for name in dropped if name in own]
+        if added and stranded:
+            raise self._refusal(
+                f"{where} contains a {type(obj).__name__} that has the removed field {', '.join(stranded)} and lacks "
+                f"the new field {', '.join(added)}, so renamed data would read as the default. Add this to "
+                f"{type(obj).__name__}, with one such `if` for each renamed field. If a field was not renamed, only "
+                "pop it:\n\n"
+                "    def __setstate__(self, state):\n"
+                f'        if "{stranded[0]}" in state:\n'
+                f'            state["{added[0]}"] = state.pop("{stranded[0]}")\n'
+                "        self.__dict__.update(state)\n"
+            )
 
     def _objection(self, cls: type) -> str:
         """Return why objects of a class that was loaded for the new code would not work with it, or ""."""
@@ -191,7 +221,11 @@ class CompatibilityCheck:
     def _predecessors(self, cls: type) -> list[type | None]:
         """Return the old classes whose objects ``cls`` takes over, with None for one that the old code lacks."""
         names = {class_key(cls), *(name for name, each in self._new.names.items() if each is cls)}
-        return [self._old.names.get(name) for name in names]
+        predecessors: list[type | None] = []
+        for name in names:
+            stored = [each for each in self._argument_classes if class_key(each) == name]
+            predecessors += stored or [self._old.names.get(name)]
+        return predecessors
 
     def _new_fields(self, cls: type) -> list[str]:
         """Return the fields that a dataclass or Pydantic model has gained, whose absence unpickling does not notice."""
@@ -200,6 +234,13 @@ class CompatibilityCheck:
             before = [_required_fields(each) for each in self._predecessors(cls) if each is not None] or [[]]
             self._added_fields[id(cls)] = [name for name in fields if not all(name in each for each in before)]
         return self._added_fields[id(cls)]
+
+    def _dropped_fields(self, cls: type) -> list[str]:
+        """Return the fields that a class with `_new_fields` has lost, and so may have renamed."""
+        if not self._new_fields(cls) or APPLY_CONTEXT.predates(RENAMED_FIELD_RULES):
+            return []
+        before = {name for each in self._predecessors(cls) if each is not None for name in _required_fields(each)}
+        return sorted(before - declared_attributes(cls))
 
     def _may_differ(self, cls: type) -> bool:
         """Return whether the records that use a class must be read to know that they still load."""

@@ -46,6 +46,7 @@ DEFINITION_RULES = 5  # a group stores each script class in arguments once, and 
 WHOLE_STATE_RULES = 5  # a `KeyValue` subclass keeps all attributes, and an upgrade may omit unpicklable ones
 SAFE_ROLLBACK_RULES = 5  # an atomic command is refused if its rollback would fail or change the state
 AGREEMENT_RULES = 5  # replicas compare the results of a user's commands before a caller hears them
+RENAMED_FIELD_RULES = 5  # an upgrade is refused if a stored dataclass may have a renamed field
 LATEST_RULES = 5
 RequestKey: TypeAlias = tuple[int, int]  # (session, number)
 

@@ -341,6 +341,49 @@ def test_upgrade_rejects_an_incompatible_value_stored_after_the_dry_run(
     assert group.has("tea")
 
 
+@for_each_place
+@pytest.mark.parametrize("uses_item", ["", USES_ITEM], ids=["argument only", "used by the class"])
+def test_renamed_field_is_refused_with_a_method_that_moves_the_data(
+    group: Deployment, place: str, uses_item: str
+) -> None:
+    started(group, place, DATACLASS + STORE + uses_item)
+    renamed = DATACLASS.replace("name: str", "title: str = ''")
+    group.run_cell(renamed)
+    with pytest.raises(UpgradeFailed, match="removed field name and lacks the new field title") as refusal:
+        group.upgrade()
+    group.run_cell(renamed + str(refusal.value).rpartition("\n\n")[2])
+    group.upgrade()
+    assert group.has()
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (TUPLE, TUPLE.replace("name: str", "price: int = 0\n    name: str = ''")),
+        (SLOTS, SLOTS.replace("name: str", "price: int = 0\n    name: str = ''")),
+        (ENUM, ENUM.replace("TEA = 'tea'", "RUM = 'tea'\n    TEA = 'green tea'")),
+    ],
+    ids=["tuple order", "slot order", "enum value"],
+)
+def test_upgrade_that_would_misread_a_class_used_only_in_arguments_is_refused(
+    group: Deployment, old: str, new: str
+) -> None:
+    started(group, "disk", old + STORE)
+    group.run_cell(new)
+    with pytest.raises(UpgradeFailed, match=r"stored by (position|value)"):
+        group.upgrade()
+    group.run_cell(old + VERSION.format(2))
+    group.upgrade()
+    assert group.call("version") == [2]
+
+
+def test_renamed_field_of_a_value_stored_after_the_dry_run_is_refused(group: Deployment) -> None:
+    started(group, "disk", DATACLASS + STORE + USES_ITEM, "0")
+    group.run_cell("tea = Item('tea')\n" + DATACLASS.replace("name: str", "title: str = ''"))
+    with pytest.raises(UpgradeFailed, match="removed field name"):
+        group.upgrade(before_commit=lambda: group.put("disk", "tea"))
+
+
 def test_upgrade_rejects_removing_a_function_that_is_stored_as_a_value(group: Deployment) -> None:
     started(group, "disk", "from shop_models import *", "tax", shop_models="def tax(): ...\n" + STORE)
     group.run_script("from shop_models import *", shop_models=STORE)
