@@ -166,6 +166,31 @@ def test_log_of_the_last_release_replays_without_an_attribute_that_holds_a_lock(
     assert (hasattr(machine._object, "stats"), ask(machine, "audit")) == (False, (1, ["a"]))
 
 
+@pytest.mark.parametrize("store", [rayraft.KeyValue, rayraft.DiskKeyValue])
+@pytest.mark.parametrize("method", ["count", "count_nested"])
+def test_query_that_writes_an_attribute_is_refused(store: Any, method: str) -> None:
+    class Counting(store):  # type: ignore[misc]
+        def __init__(self) -> None:
+            super().__init__()
+            self.reads, self.stats = 0, {"reads": 0}
+            self.callback = self.count
+
+        @rayraft.query
+        def count(self) -> None:
+            self.reads += 1
+
+        @rayraft.query
+        def count_nested(self) -> None:
+            self.stats["reads"] += 1
+
+    machine = ObjectMachine(Counting)
+    run(machine, "put", "a", 1)
+    with pytest.raises(rayraft.BadCall, match="changes the object"):
+        ask(machine, method)
+    assert (machine.instance.obj.reads, machine.instance.obj.stats) == (0, {"reads": 0})
+    assert ask(machine, "scan") == [("a", 1)]
+
+
 class Explicit(Audited):
     def __getstate__(self) -> Any:
         return super().__getstate__(), self.writes, self.log

@@ -29,10 +29,12 @@ from rayraft.machine.code.layout import attributes_of, slots_of
 from rayraft.machine.hashing.content import content_digest
 from rayraft.machine.hashing.digest import DIGEST_HOOK
 from rayraft.machine.pickling.arguments import PLAIN_TYPES
+from rayraft.machine.pickling.fidelity.identity import Owner
 from rayraft.machine.pickling.random_generators import RandomGenerator, find_generators
 from rayraft.machine.pickling.recursion import dump
 from rayraft.machine.pickling.state import (
     CONSUMABLE_TYPES,
+    added_attributes,
     cached_property_names,
     has_custom_state,
     object_state,
@@ -271,7 +273,7 @@ class QueryGuard:
             state = object_state(self._object)
             self._replaced_by_getstate.update(n for n, value in held.items() if self._attributes.get(n) is not value)
             self._query_only_caches |= self._replaced_by_getstate
-            saved = state if isinstance(state, dict) else {}
+            saved = {*(state if isinstance(state, dict) else ()), *added_attributes(self._object)}
             self._query_only_caches.update(
                 n for n in changed if n not in saved and self._attributes.get(n, self) is not state
             )
@@ -438,7 +440,15 @@ class QueryGuard:
             return []
         if pickled is None:  # it has grown, or has gained something like a connection
             return changed or [WHOLE_STATE]
-        return _changed_keys(attribute_digests(loads_own_state(copy)), attribute_digests(loads_own_state(pickled)))
+        return _changed_keys(self._digests_of(copy), self._digests_of(pickled))
+
+    def _digests_of(self, pickled_state: bytes) -> dict[str, bytes]:
+        """Return the `attribute_digests` of a pickle, including those that a `KeyValue` subclass has added."""
+        owner = Owner(type(self._object))
+        state = owner.load(loads_own_state, pickled_state)
+        if owner.referenced is not None:  # the state refers to the object, which must be complete to be hashed
+            owner.build(state)
+        return attribute_digests(state) | attribute_digests(owner.added)
 
     def _undo_mutations(self, baseline: Baseline) -> bool:
         """Restore the object. Return whether the outline had all the changes."""
