@@ -54,6 +54,8 @@ def _serves_users_method(frame: FrameType | None, excluded_packages: frozenset[s
         is_import = function == "<module>" and "__spec__" in frame.f_locals  # unlike code that is passed to eval
         if package in excluded_packages or is_import or function == "__del__":
             return False
+        if package == "asyncio" and not has_users_frame:  # an event loop's own timeouts, unlike the coroutines in it
+            return False
         if package not in sys.stdlib_module_names and package != "rayraft":
             has_users_frame = True
         frame = frame.f_back

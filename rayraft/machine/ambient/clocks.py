@@ -6,11 +6,11 @@ compare their readings with those of commands.
 
 from __future__ import annotations
 
-import datetime
 import sys
 import threading
 import time
 from collections.abc import Callable
+from datetime import date, datetime, timezone, tzinfo
 from functools import partial
 from typing import Any
 
@@ -22,6 +22,7 @@ from rayraft.util.redirect import Function, redirect, redirect_class_method
 
 NS_PER_SECOND = 1_000_000_000
 _DURATION_CLOCKS = ("monotonic", "perf_counter", "process_time", "thread_time")
+_TIME = dict(vars(time))  # a user's test may have patched the module by the time that it starts an object
 
 
 class _FirstQueryReading(threading.local):
@@ -33,19 +34,19 @@ _first_query_reading = _FirstQueryReading()
 
 
 def redirect_clocks() -> None:
-    _redirect(time.time, lambda original: wall_ns() / NS_PER_SECOND)
-    _redirect(time.time_ns, lambda original: wall_ns())
+    _redirect(_TIME["time"], lambda original: wall_ns() / NS_PER_SECOND)
+    _redirect(_TIME["time_ns"], lambda original: wall_ns())
     for name in _DURATION_CLOCKS:
-        _redirect(getattr(time, name), lambda original: _monotonic_ns() / NS_PER_SECOND)
-        _redirect(getattr(time, f"{name}_ns"), lambda original: _monotonic_ns())
-    for convert in (time.ctime, time.gmtime, time.localtime):
-        _redirect(convert, _convert_seconds)
-    _redirect(time.asctime, partial(_format_time, 0))
-    _redirect(time.strftime, partial(_format_time, 1))
-    _redirect(time.sleep, _sleep)
-    _redirect_class_method(datetime.date, "today", _today)
-    _redirect_class_method(datetime.datetime, "now", _now)
-    _redirect_class_method(datetime.datetime, "utcnow", _utcnow)
+        _redirect(_TIME[name], lambda original: _monotonic_ns() / NS_PER_SECOND)
+        _redirect(_TIME[f"{name}_ns"], lambda original: _monotonic_ns())
+    for name in ("ctime", "gmtime", "localtime"):
+        _redirect(_TIME[name], _convert_seconds)
+    _redirect(_TIME["asctime"], partial(_format_time, 0))
+    _redirect(_TIME["strftime"], partial(_format_time, 1))
+    _redirect(_TIME["sleep"], _sleep)
+    _redirect_class_method(date, "today", _today)
+    _redirect_class_method(datetime, "now", _now)
+    _redirect_class_method(datetime, "utcnow", _utcnow)
 
 
 def _redirect(function: Function, replacement: Function) -> None:
@@ -125,13 +126,13 @@ def _sleep(original: Function, seconds: float, /) -> None:
         APPLY_CONTEXT.entry_services.clock.skip(float(seconds))
 
 
-def _today(cls: type[datetime.date], original: Function) -> datetime.date:
+def _today(cls: type[date], original: Function) -> date:
     return cls.fromtimestamp(wall_ns() / NS_PER_SECOND)
 
 
-def _now(cls: type[datetime.datetime], original: Function, tz: datetime.tzinfo | None = None) -> datetime.datetime:
+def _now(cls: type[datetime], original: Function, tz: tzinfo | None = None) -> datetime:
     return cls.fromtimestamp(wall_ns() / NS_PER_SECOND, tz)
 
 
-def _utcnow(cls: type[datetime.datetime], original: Function) -> datetime.datetime:
-    return _now(cls, original, datetime.timezone.utc).replace(tzinfo=None)
+def _utcnow(cls: type[datetime], original: Function) -> datetime:
+    return _now(cls, original, timezone.utc).replace(tzinfo=None)

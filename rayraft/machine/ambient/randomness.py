@@ -25,22 +25,24 @@ _GREGORIAN_EPOCH_OFFSET = 0x01B21DD213814000  # from 1582 to 1970, in the 100 ns
 _MULTICAST_BIT = 1 << 40  # marks the node of a UUID as random (RFC 9562)
 _UUID_VARIANT = 0b10
 _SHARED: Any = vars(random)["_inst"]  # the functions of `random` are its methods
+# A user's test may have patched the modules by the time that it starts an object.
+_OS, _RANDOM, _UUID = dict(vars(os)), dict(vars(random)), dict(vars(uuid))
 
 
 def redirect_random_sources() -> None:
-    _redirect(os.urandom, _urandom)
+    _redirect(_OS["urandom"], _urandom)
     for name in ("random", "getrandbits"):
-        function = getattr(random, name)
+        function = _RANDOM[name]
         _redirect(function, partial(_draw_from_shared, name))
         setattr(_SHARED, name, function)  # its other methods, such as `randint`, draw with these two
-    _redirect(random.Random.seed, _seed)
-    _redirect(random.Random.getstate, _call_method)
-    _redirect(random.Random.setstate, _setstate)
-    _redirect(random.Random.gauss, _call_method)  # it keeps a value for its next call
-    _redirect(uuid.uuid1, _uuid1)
+    _redirect(type(_SHARED).seed, _seed)
+    _redirect(type(_SHARED).getstate, _call_method)
+    _redirect(type(_SHARED).setstate, _setstate)
+    _redirect(type(_SHARED).gauss, _call_method)  # it keeps a value for its next call
+    _redirect(_UUID["uuid1"], _uuid1)
     if sys.version_info >= (3, 14):
-        _redirect(uuid.uuid6, _uuid6)
-        _redirect(uuid.uuid7, _uuid7)
+        _redirect(_UUID["uuid6"], _uuid6)
+        _redirect(_UUID["uuid7"], _uuid7)
 
 
 def _redirect(function: Function, replacement: Function) -> None:

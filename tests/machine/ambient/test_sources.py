@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
 import queue
@@ -153,6 +154,14 @@ def test_loop_that_waits_for_the_clock_ends_or_raises(monkeypatch: pytest.Monkey
         raise Node().run(lambda: wait(60, int))
 
 
+def test_event_loop_in_a_command_waits_by_the_real_clock() -> None:
+    async def read_after_a_pause() -> float:
+        await asyncio.sleep(0.001)
+        return time.time()
+
+    assert Node().run(lambda: asyncio.run(read_after_a_pause())) == WALL_TIME
+
+
 def test_commands_leave_the_global_generators_of_the_process_alone() -> None:
     def draw() -> list[float]:
         return [random.random(), gauss(0, 1), np.random.randn()]
@@ -180,7 +189,6 @@ class Order(pydantic.BaseModel):
     day: datetime.datetime = pydantic.Field(default_factory=datetime.datetime.now)
 gc.freeze()
 from tests.machine.ambient.support import Node
-from tests.replica.support import Caller, Group
 def draw():
     import numpy, torch
     return Order(), numpy.random.rand(), torch.rand(()).item()
@@ -191,6 +199,21 @@ assert not {*first[1:]} & {*Node().run(draw, seed=b"other")[1:]}
 """
     pytest.importorskip("pydantic")
     pytest.importorskip("torch")
+    subprocess.run([sys.executable, "-c", program], check=True, cwd=Path(__file__).parents[3])
+
+
+@pytest.mark.long
+def test_first_object_of_a_process_can_start_while_the_sources_are_patched() -> None:
+    program = """
+import datetime, time
+from unittest.mock import patch
+from tests.machine.ambient.support import WALL_TIME, Node
+with patch("time.sleep"), patch("time.time", lambda: 5.0), patch("datetime.datetime"), patch("random.random"):
+    node = Node()
+    assert node.run(lambda: time.time()) == 5.0
+assert node.run(lambda: time.time()) == WALL_TIME
+assert node.run(lambda: datetime.datetime.now()).year == 2001
+"""
     subprocess.run([sys.executable, "-c", program], check=True, cwd=Path(__file__).parents[3])
 
 
