@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NoReturn
 
 from rayraft.machine.checks.outline import ABSENT, CONTAINER_TYPES, Write
+from rayraft.machine.code.layout import attributes_of
 from rayraft.machine.hashing.content import content_digest
 
 _FAILED = b""  # the outcome of a query that raises
@@ -37,8 +38,23 @@ def without_lookups(writes: Iterable[Write]) -> Iterator[Write]:
         default = factory()
         if isinstance(default, dict) and not default and type(write.new) is type(default):
             yield from without_lookups(_writes_inside(write))
-        elif content_digest(default) != content_digest(write.new):
+        elif not _differs_only_by_lookups(write.new, default):
             yield write
+
+
+def _differs_only_by_lookups(value: Any, default: Any) -> bool:
+    """A default may hold another `defaultdict`, as in ``self.users[name].visits[page]``."""
+    if content_digest(value) == content_digest(default):
+        return True
+    kind: Any = type(value)
+    if kind is not type(default):
+        return False
+    if not isinstance(value, dict):
+        has_only_attributes = kind.__new__ is object.__new__
+        return has_only_attributes and _differs_only_by_lookups(attributes_of(value), attributes_of(default))
+    if factory := getattr(value, "default_factory", None):
+        default = {key: factory() for key in value} | default
+    return value.keys() == default.keys() and all(_differs_only_by_lookups(value[key], default[key]) for key in value)
 
 
 def _factory_of(write: Write) -> Callable[[], Any] | None:
@@ -52,7 +68,8 @@ def _writes_inside(write: Write) -> list[Write]:
 
 def may_be_cache(writes: list[Write], arguments: list[Any]) -> bool:
     """Return whether the writes have the form of a cache: they fill a blank, and not just with the caller's data."""
-    has_flag = len(writes) > 1 and any(type(write.new) is bool for write in writes)  # as in ``self.is_stale = False``
+    # Next to its value, a cache may set ``self.is_stale = False``, or record a version or a time.
+    has_flag = len(writes) > 1 and (not arguments or any(type(write.new) is bool for write in writes))
     fills_blank = any(_is_blank(write.old) for write in writes)
     return (fills_blank or has_flag) and not all(_stores_argument(write, arguments) for write in writes)
 

@@ -33,6 +33,8 @@ class Shop:
         self.lazy: Any = None
         self.best, self.is_stale = 0, True
         self.stock = Stock()
+        self.branches: Any = defaultdict(Stock)
+        self.total, self.total_version = 0, -1
         self.queue: list[int] = []
         self.weights = numpy.zeros(2)
 
@@ -43,6 +45,18 @@ class Shop:
     @query
     def look(self, name: str, *args: Any) -> Any:
         return getattr(self, name)(*args)
+
+    @query
+    def sum_of_prices(self) -> int:
+        if self.total_version != len(self.prices):
+            self.total, self.total_version = sum(self.prices.values()), len(self.prices)
+        return self.total
+
+    @query
+    def next_number(self) -> int:
+        self.total += 1
+        self.total_version += 1
+        return self.total
 
     def memo(self, item: str) -> Any:
         if item not in self.table:
@@ -81,6 +95,12 @@ class Shop:
 
     def in_stock(self, item: str) -> Any:
         return self.stock.counts[item], len(self.groups[item])
+
+    def in_branch(self, item: str) -> Any:
+        return self.branches["north"].counts[item]
+
+    def restock(self, item: str) -> None:
+        self.branches["north"].counts[item] = 9
 
     def put(self, key: str) -> None:
         self.table[key] = {"is_new": True}
@@ -140,8 +160,9 @@ CACHES = [
     (("connect",), False),
     (("highest",), 5),
     (("in_stock", "tea"), (0, 0)),
+    (("in_branch", "tea"), 0),
 ]
-WRITES = ["put", "add_once", "count", "number", "token", "claim", "tag", "join", "reprice"]
+WRITES = ["put", "add_once", "count", "number", "token", "claim", "tag", "join", "reprice", "restock"]
 
 
 def shop(queued: int) -> ObjectMachine:
@@ -167,6 +188,25 @@ def test_write_that_resembles_a_cache_is_refused(call: tuple[Any, ...], queued: 
     with pytest.raises(BadCall, match="changes the object"):
         ask(machine, "look", *call)
     assert machine.digest() == before
+
+
+def test_cache_with_a_version_is_served_and_two_counters_are_not() -> None:
+    machine = shop(0)
+    assert [ask(machine, "sum_of_prices") for _ in range(5)] == [8] * 5
+    with pytest.raises(BadCall, match="changes the object"):
+        ask(machine, "next_number")
+
+
+def test_query_may_change_what_getstate_omits() -> None:
+    class Remedied(Shop):
+        def __getstate__(self) -> dict[str, Any]:
+            return {name: value for name, value in vars(self).items() if name != "table"}
+
+        def __setstate__(self, state: dict[str, Any]) -> None:
+            vars(self).update(state, table={})
+
+    machine = ObjectMachine(Remedied)
+    assert [ask(machine, "look", "count", "tea") for _ in range(5)] == [1, 2, 3, 4, 5]
 
 
 @pytest.mark.parametrize("call", [("take",), ("reprice", "tea")])
