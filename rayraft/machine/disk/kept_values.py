@@ -10,8 +10,10 @@ Reference counts rule out most values cheaply. They can differ between nodes, so
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import Any, Protocol
+from collections.abc import Iterator
+from typing import Any, Protocol, TypeAlias
 
+from rayraft.machine.code.layout import attributes_of
 from rayraft.machine.disk.references import changeable_parts, reachable_parts, shared_parts
 
 MAX_KEPT_VALUES = 1_024  # each costs every command some tens of microseconds
@@ -23,6 +25,9 @@ class KeepingTable(Protocol):
     def open_kept_values(self) -> None: ...
 
 
+Row: TypeAlias = tuple[KeepingTable, bytes]
+
+
 class KeptValues:
     """The tables of one replica that have kept values."""
 
@@ -31,6 +36,7 @@ class KeptValues:
         self.tables: set[KeepingTable] = set()  # those whose ``kept`` is not empty
         self._confirmed: list[KeepingTable] = []  # those that are known to belong to the object, not to a copy of it
         self._count = 0
+        self._promising_attributes: set[str] = set()  # those in which a search has succeeded
 
     def enable(self, is_enabled: bool) -> None:
         self.is_enabled = is_enabled
@@ -47,12 +53,12 @@ class KeptValues:
         if not self.tables:
             return
         shared = shared_parts([call, *(table.kept for table in self.tables)])
-        rows_by_part: defaultdict[int, list[tuple[KeepingTable, bytes]]] = defaultdict(list)
+        rows_by_part: defaultdict[int, list[Row]] = defaultdict(list)
         for table in self.tables if shared else ():
             for row_key, value in table.kept.items():
                 for part in shared & changeable_parts(value):
                     rows_by_part[part].append((table, row_key))
-        self._keep_only(_rows_reached_from(obj, rows_by_part) if rows_by_part else [])
+        self._keep_only(self._rows_reached_from(obj, rows_by_part) if rows_by_part else [])
 
     def settle_after_command(self, obj: Any, call: Any) -> None:
         """Like `settle`, but raise ValueError if the command has added to a number that is too large."""
@@ -65,7 +71,7 @@ class KeptValues:
                 "command's changes were stored. Keep the keys in place of the values, or use copy.deepcopy(value)"
             )
 
-    def _keep_only(self, rows: list[tuple[KeepingTable, bytes]]) -> None:
+    def _keep_only(self, rows: list[Row]) -> None:
         kept: defaultdict[KeepingTable, dict[bytes, Any]] = defaultdict(dict)
         for table, row_key in rows:
             kept[table][row_key] = table.kept[row_key]
@@ -75,22 +81,32 @@ class KeptValues:
         self._confirmed = list(kept)
         self._count = len(rows)
 
+    def _rows_reached_from(self, obj: Any, rows_by_part: dict[int, list[Row]]) -> list[Row]:
+        """Return the rows for which ``obj`` leads to both the table and one of the parts."""
+        missing_rows = {row for rows in rows_by_part.values() for row in rows}
+        missing_tables = {table for table, _ in missing_rows}
+        found = []
+        for attribute, part in self._parts_of(obj):
+            if hasattr(type(part), "_is_disk_dict") and part._table in missing_tables:
+                missing_tables.remove(part._table)
+                self._promising_attributes.add(attribute)
+            for row in rows_by_part.get(id(part), ()):
+                if row in missing_rows:
+                    missing_rows.remove(row)
+                    found.append(row)
+                    self._promising_attributes.add(attribute)
+            if not missing_rows and not missing_tables:
+                break
+        # Table numbers differ between nodes, but their order does not, so all nodes store the rows in the same order.
+        return sorted((row for row in found if row[0] not in missing_tables), key=lambda row: row[1])
 
-def _rows_reached_from(
-    obj: Any, rows_by_part: dict[int, list[tuple[KeepingTable, bytes]]]
-) -> list[tuple[KeepingTable, bytes]]:
-    """Return the rows for which ``obj`` leads to both the table and one of the parts."""
-    missing_rows = {row for rows in rows_by_part.values() for row in rows}
-    missing_tables = {table for table, _ in missing_rows}
-    found = []
-    for part in reachable_parts(obj):
-        if hasattr(type(part), "_is_disk_dict"):
-            missing_tables.discard(part._table)
-        for row in rows_by_part.get(id(part), ()):
-            if row in missing_rows:
-                missing_rows.remove(row)
-                found.append(row)
-        if not missing_rows and not missing_tables:
-            break
-    # Table numbers differ between nodes, but their order does not, so all nodes store the rows in the same order.
-    return sorted((row for row in found if row[0] not in missing_tables), key=lambda row: row[1])
+    def _parts_of(self, obj: Any) -> Iterator[tuple[str, Any]]:
+        """Yield each part with the attribute that leads to it. Their order affects only the time of a search."""
+        attributes = attributes_of(obj)
+        seen = {id(obj)}  # so that a reference back to the object does not lead to the other attributes
+        for name in sorted(attributes, key=lambda name: name not in self._promising_attributes):
+            for part in reachable_parts(attributes[name], seen):
+                yield name, part
+        seen.remove(id(obj))
+        for part in reachable_parts(obj, seen):  # it may be a container itself
+            yield "", part

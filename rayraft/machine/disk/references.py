@@ -173,10 +173,9 @@ def changeable_parts(value: Any) -> set[int]:
     return references.keys() - fixed
 
 
-def reachable_parts(root: Any) -> Iterator[Any]:
-    """Yield the objects that ``root`` leads to, nearest first. This includes DiskDicts, but nothing inside them."""
+def reachable_parts(root: Any, seen: set[int]) -> Iterator[Any]:
+    """Yield the objects that ``root`` leads to, and add their IDs to ``seen``. This does not look inside DiskDicts."""
     constants = _constant_types()
-    seen: set[int] = set()
     level = [root]
     while level:
         transparent, in_arrays = list[Any](), list[Any]()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,7 +13,7 @@ import pytest
 import rayraft
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.code.classes import pack_class
-from rayraft.machine.disk import kept_values
+from rayraft.machine.disk import kept_values, references
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.wire.requests import KEPT_VALUE_RULES
 from tests.machine.disk.support import on_engine, restarted
@@ -106,6 +106,21 @@ def test_object_is_not_searched_for_arguments_results_or_constants(
     assert run(machine, "put", "bob", cart={"lines": [2]}) == {"lines": [2]}
     run(machine, "do", lambda self: self.carts.update(bob=[self.current]))
     assert not machine.rows.kept.tables
+
+
+def test_search_starts_where_it_has_succeeded_before(machine: ObjectMachine, monkeypatch: pytest.MonkeyPatch) -> None:
+    run(machine, "do", lambda self: vars(self).update(current=None, large=[[0]], recent=[self.carts["ann"]]))
+    roots: list[Any] = []
+
+    def search(root: Any, seen: set[int]) -> Iterator[Any]:
+        roots.append(root)
+        return references.reachable_parts(root, seen)
+
+    monkeypatch.setattr(kept_values, "reachable_parts", search)
+    run(machine, "do", lambda self: self.recent[0]["lines"].append("tea"))
+    assert ask(machine, "cart", "ann") == {"lines": ["tea"]}
+    assert roots
+    assert not any(root is machine.instance.obj.large for root in roots)
 
 
 def test_keeping_too_many_values_raises_and_loses_nothing(
