@@ -29,6 +29,7 @@ from rayraft.machine.code.classes import (
 from rayraft.machine.code.global_state import GlobalState
 from rayraft.machine.code.purpose import Purpose
 from rayraft.machine.code.used_classes import classes_in_state
+from rayraft.machine.code.variable_rollback import VariableCheckpoint
 from rayraft.machine.disk.disk_dict import has_disk_dict_in_memory
 from rayraft.machine.disk.rows import RowStore, current_rows
 from rayraft.machine.disk.tables import loading_state
@@ -42,7 +43,7 @@ from rayraft.machine.pickling.unpickling import (
 )
 from rayraft.machine.round_trips import state_for_rollback
 from rayraft.machine.sharding.moves.strays import initial_row_digests
-from rayraft.machine.wire.requests import ROLLBACK_RULES, SAFE_ROLLBACK_RULES
+from rayraft.machine.wire.requests import GLOBAL_RULES, ROLLBACK_RULES, SAFE_ROLLBACK_RULES
 
 NOT_UPGRADED = Upgraded(0, b"")
 
@@ -96,6 +97,10 @@ class Instance:
         self.class_state = self._class_state_by_class.setdefault(cls, ClassState(cls, empty=self.is_built_in))
         overlay = loaded.names.overlay  # without one, the modules are those of a test, not of a node
         self.global_state = GlobalState(cls, overlay, empty=self.is_built_in or overlay is None)
+        rolled_back_globals = self.global_state
+        if overlay is None and not self.is_built_in and any(mark.atomic for mark in self.marks.values()):
+            rolled_back_globals = GlobalState(cls, None)  # a test's snapshots omit them, but its rollbacks do not
+        self._rolled_back_variables = self.class_state.small_variables() + rolled_back_globals.small_variables()
         self.cls, self.loaded_class, self.last_upgrade = cls, loaded, upgraded
         self.services.argument_classes.bind(cls, loaded.names, lambda: classes_in_state(self.obj))
 
@@ -187,10 +192,12 @@ class Instance:
         else:
             before = state_for_rollback(self.obj, self.services)
         checkpoint = self.services.checkpoint()
+        variables = VariableCheckpoint([] if APPLY_CONTEXT.predates(GLOBAL_RULES) else self._rolled_back_variables)
         try:
             with self.rows.transaction():
                 return action()
         except BaseException:
+            variables.roll_back()
             try:
                 self.roll_back_to(before)
             except Exception as error:

@@ -94,6 +94,7 @@ class Snapshots:
     def check_picklable(self) -> None:
         """Raise BadConfiguration if the initial state cannot be pickled whole, because no snapshot could be saved."""
         instance = self._instance
+        instance.class_state.check_iterators()
         instance.global_state.check_iterators()
         try:
             with open(os.devnull, "wb") as sink:

@@ -6,13 +6,12 @@ import io
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
-from weakref import WeakSet
 
 from rayraft.errors import BadConfiguration, CommandFailed, RayraftError, StateDiverged
 from rayraft.machine.ambient.submissions import refuse_ray_work
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.checks.determinism import Evidence, find_first_divergence, snapshot_of
-from rayraft.machine.code.class_state import ClassState, class_state_warning
+from rayraft.machine.code.class_state import ClassState
 from rayraft.machine.code.classes import local_classes
 from rayraft.machine.code.global_state import GlobalState
 from rayraft.machine.code.initial_arguments import PlainArguments, changed_parameters, plain_arguments
@@ -22,13 +21,11 @@ from rayraft.machine.pickling.unpickling import loads
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.wire.requests import LATEST_RULES
 from rayraft.raft.types import Entry
-from rayraft.ray.admin.notices import warn_once
 from rayraft.ray.constructor_arguments import changed_arguments_error
 from rayraft.ray.private import call_before_submissions
 from rayraft.ray.startup.options import pickle_initial_class
 
 DIVERGENCE_SEARCH_TIMEOUT_SECONDS = 30.0  # time limit for identifying a nondeterministic command
-_linted_classes: WeakSet[type] = WeakSet()
 
 
 class Blueprint:
@@ -51,13 +48,6 @@ class Blueprint:
     def reset_class_attributes(self) -> None:
         """Undo changes that commands made to class attributes, as a process restart would."""
         self._class_state.restore_attributes({})
-
-    def lint(self) -> None:
-        """Log the warnings that `rayraft.start` would log for the class. This parses source, so it runs only once."""
-        if not self.is_builtin and self.cls not in _linted_classes:
-            _linted_classes.add(self.cls)
-            if warning := class_state_warning(self.cls):
-                warn_once(warning, warning)
 
     def check_arguments(self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         """Raise BadConfiguration if the object was created from other arguments."""

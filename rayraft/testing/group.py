@@ -98,7 +98,6 @@ class LocalGroup:
         self.node.stop(closed := ClientClosed(SANDBOX_CLOSED_MESSAGE))
         self._disconnect(closed)
         self.run_host.join()
-        self.blueprint.lint()
         with replica_execution_context():
             try:
                 if self.should_verify_replay and not has_failed:

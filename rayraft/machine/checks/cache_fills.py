@@ -46,10 +46,10 @@ def _differs_only_by_lookups(value: Any, default: Any) -> bool:
     """A default may hold another `defaultdict`, as in ``self.users[name].visits[page]``."""
     if content_digest(value) == content_digest(default):
         return True
-    kind: Any = type(value)
-    if kind is not type(default):
+    if type(value) is not type(default):
         return False
     if not isinstance(value, dict):
+        kind: Any = type(value)
         has_only_attributes = kind.__new__ is object.__new__
         return has_only_attributes and _differs_only_by_lookups(attributes_of(value), attributes_of(default))
     if factory := getattr(value, "default_factory", None):

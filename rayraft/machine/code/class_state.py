@@ -6,28 +6,21 @@ snapshots include them.
 
 from __future__ import annotations
 
-import ast
-from collections import OrderedDict, defaultdict, deque
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
-from types import FunctionType, MappingProxyType, ModuleType
+from types import ModuleType
 from typing import Any, NamedTuple, TypeAlias
 
 import cloudpickle
 
-from rayraft.machine.api.decorators import marked_methods
-from rayraft.machine.checks.outline import CONTAINER_TYPES
-from rayraft.machine.code.functions import function_syntax_tree
+from rayraft.machine.code.variable_rollback import MAX_FIRST_VALUE_BYTES
+from rayraft.machine.code.variables import Variable, check_iterator
 from rayraft.machine.hashing.content import content_digest
 from rayraft.machine.pickling.by_value import pickle_with_visitor
 
 ClassAttributeKey: TypeAlias = tuple[str, str]  # (defining class, attribute name)
 _MAX_COPY_BYTES = 1 << 20  # a copy of the original value is kept in memory up to this pickled size
 _MAX_REPR_CHARS = 60
-_MUTABLE_TYPES = (dict, list, set, deque, OrderedDict)
-# The mutating methods of containers: those that immutable containers lack.
-_MUTATING_METHODS = {name for kind in _MUTABLE_TYPES for name in dir(kind) if not name.startswith("__")} - {
-    *dir(tuple), *dir(frozenset), *dir(MappingProxyType), "fromkeys", "maxlen"
-}  # fmt: skip
 
 
 class WithClassState(NamedTuple):
@@ -69,6 +62,17 @@ class ClassState:
             and self._can_be_saved(value)
             and content_digest(value) != self._original_values[key].digest
         }
+
+    def small_variables(self) -> list[Variable]:
+        """Return the attributes that an atomic command rolls back."""
+        small = {key for key, each in self._original_values.items() if 0 < len(each.pickled) <= MAX_FIRST_VALUE_BYTES}
+        attributes = (Variable(base, name) for base in self._cls.__mro__ for name in vars(base))
+        return [each for each in attributes if (each.holder.__qualname__, each.name) in small]
+
+    def check_iterators(self) -> None:
+        for key, value in _data_attributes(self._cls):
+            if key not in self._original_values:
+                check_iterator(self._cls, key[1], value)
 
     @property
     def original_values(self) -> dict[str, Any]:
@@ -115,15 +119,6 @@ def _data_attributes(cls: type) -> Iterator[tuple[ClassAttributeKey, Any]]:
                 yield (base.__qualname__, name), value
 
 
-# --- static analysis --------------------------------------------------------------------------------------------------
-
-
-def class_state_warning(cls: type) -> str:
-    """Return a warning about class-level containers that commands mutate. Empty if none, or without source."""
-    changed = _containers_mutated_by_methods(cls)
-    return class_state_message(cls, changed) if changed else ""
-
-
 def class_state_message(cls: type, changed: Mapping[str, Any]) -> str:
     """Return a message that explains the problem with these attributes and shows the code to fix it."""
     lines = "".join(f"\n        self.{name} = {_format_value(value)}" for name, value in changed.items())
@@ -138,31 +133,3 @@ def _format_value(value: Any) -> str:
         return f"defaultdict({getattr(value.default_factory, '__name__', '...')})"
     text = repr(value)
     return text if len(text) <= _MAX_REPR_CHARS else f"{type(value).__name__}(...)"
-
-
-def _containers_mutated_by_methods(cls: type) -> dict[str, Any]:
-    """Return the class-level containers that methods mutate, with their values.
-
-    Only definite mutations count, because most class attributes are constants.
-    """
-    containers = {
-        name: value for (_, name), value in reversed([*_data_attributes(cls)]) if type(value) in CONTAINER_TYPES
-    }
-    queries = {name for name, mark in marked_methods(cls).items() if not mark.is_command}
-    members = [item for base in cls.__mro__ for item in vars(base).items()] if containers else []
-    functions = [member for name, member in members if isinstance(member, FunctionType) and name not in queries]
-    changed: set[str] = set()  # by `x.name[key] = …`, `del x.name[key]` or `x.name.append(…)`
-    own: set[str] = set()  # attributes that are assigned on instances
-    for node in (node for function in functions for node in ast.walk(function_syntax_tree(function))):
-        container: ast.AST | None = None
-        if isinstance(node, ast.Subscript) and not isinstance(node.ctx, ast.Load):
-            container = node.value
-        elif (
-            isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr in _MUTATING_METHODS
-        ):
-            container = node.func.value
-        elif isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store) and isinstance(node.value, ast.Name):
-            own.add(node.attr)
-        if isinstance(container, ast.Attribute):
-            changed.add(container.attr)
-    return {name: value for name, value in containers.items() if name in changed - own}

@@ -9,19 +9,18 @@ from __future__ import annotations
 import copy
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from types import FunctionType, MethodType, ModuleType
+from types import MethodType
 from typing import Any, NamedTuple
 
-from rayraft.errors import BadConfiguration
 from rayraft.machine.code.modules import PACKAGES_OF_HANDLES, Overlay
-from rayraft.machine.code.variables import UNBOUND, Variable, VariableKey, variables_of
+from rayraft.machine.code.variable_rollback import MAX_FIRST_VALUE_BYTES
+from rayraft.machine.code.variables import CODE_TYPES, UNBOUND, Variable, VariableKey, check_iterator, variables_of
 from rayraft.machine.hashing.content import content_digest
 from rayraft.machine.pickling.by_value import pickle_with_visitor
 from rayraft.machine.pickling.fidelity.constants import constants_of, is_sentinel
 from rayraft.machine.pickling.locks import is_lock_class
 
 _MAX_COPY_BYTES = 1 << 20  # a copy of the first value is kept in memory up to this pickled size
-_CODE_TYPES = (type, FunctionType, ModuleType)
 
 
 class FirstValue(NamedTuple):
@@ -29,6 +28,7 @@ class FirstValue(NamedTuple):
     value: Any  # it may have been changed in place since
     digest: bytes | None  # None if the value cannot be saved
     copy: Any  # UNBOUND if there is none
+    is_small: bool
 
 
 # By the ID of a variable's holder, and its name. Versions of a class share the modules whose source is the same.
@@ -62,7 +62,8 @@ class GlobalState:
                 digest = content_digest(value)
                 if size <= _MAX_COPY_BYTES and value is not UNBOUND:
                     duplicate = copy.deepcopy(value)
-        return FirstValue(variable, value, digest, duplicate)
+        is_small = size is not None and size <= MAX_FIRST_VALUE_BYTES
+        return FirstValue(variable, value, digest, duplicate, is_small)
 
     def _read(self, variable: Variable) -> Any:
         value = variable.read()
@@ -78,7 +79,7 @@ class GlobalState:
             kind = type(obj)
             if kind is self._cls or str(kind.__module__).partition(".")[0] in PACKAGES_OF_HANDLES:
                 raise TypeError
-            is_code = issubclass(kind, _CODE_TYPES) and obj is not tuple
+            is_code = issubclass(kind, CODE_TYPES) and obj is not tuple
             return (tuple, ()) if is_code or (may_hold_locks and is_lock_class(kind)) else None
 
         try:
@@ -94,10 +95,14 @@ class GlobalState:
         return content_digest(value) != first.digest
 
     def _is_tracked_elsewhere(self, value: Any) -> bool:
-        if issubclass(type(value), (*_CODE_TYPES, MethodType)):
+        if issubclass(type(value), (*CODE_TYPES, MethodType)):
             return True
         is_container = issubclass(type(value), (dict, list, set))
         return not is_container and any(each.variable.holder is value for each in self._first.values())
+
+    def small_variables(self) -> list[Variable]:
+        """Return those that an atomic command rolls back."""
+        return [first.variable for first in self._first.values() if first.is_small]
 
     def changed_values(self) -> dict[VariableKey, Any]:
         """Return the variables that differ from their first values and can be saved."""
@@ -145,13 +150,6 @@ class GlobalState:
             self.adopt(current)
 
     def check_iterators(self) -> None:
-        """Raise BadConfiguration for an iterator that cannot be saved, because every use changes it."""
         for (_, name), first in self._first.items():
-            kind = type(first.value)
-            is_standard = kind.__module__ in ("builtins", "itertools")  # unlike a file or a cursor
-            if first.digest is None and is_standard and issubclass(kind, Iterator):
-                raise BadConfiguration(
-                    f"{self._cls.__name__} uses the global {name}, a {kind.__name__} that cannot be saved, so it "
-                    "would start over after a restart. Keep its position in an attribute instead, such as a "
-                    "number that __init__ sets and a command increases"
-                )
+            if first.digest is None:
+                check_iterator(self._cls, name, first.value)

@@ -7,7 +7,7 @@ Names in the code only say where to look. Whether a variable has changed is obse
 from __future__ import annotations
 
 import dis
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, MutableMapping, MutableSequence
 from contextlib import suppress
 from enum import Enum
 from functools import partial
@@ -15,6 +15,7 @@ from itertools import islice
 from types import CellType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple, TypeAlias
 
+from rayraft.errors import BadConfiguration
 from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.code.functions import functions_for_attribute, nested_code_objects, underlying_functions
 from rayraft.machine.code.modules import MAIN_MODULE, Overlay, is_user_module, modules_of_from_import
@@ -22,13 +23,14 @@ from rayraft.machine.pickling import cloudpickle_private
 
 VariableKey: TypeAlias = tuple[str, str]  # (scope, name); snapshots store these
 UNBOUND: Any = object()
+CODE_TYPES = (type, FunctionType, ModuleType)
 MAX_SEARCHED_ITEMS = 1_000  # of a container, which may be a table of functions
 _LOOKUPS_BY_STRING = frozenset({"getattr", "attrgetter", "methodcaller", "vars"})
 _ALL_ATTRIBUTES = "__dict__"
 
 
 class Variable(NamedTuple):
-    holder: Any  # a namespace, a class, a cell or an instance
+    holder: Any  # a namespace, a class, a function, a cell or an instance
     name: str
 
     def read(self) -> Any:
@@ -60,25 +62,46 @@ class Variable(NamedTuple):
 
 
 def variables_of(cls: type, overlay: Overlay | None) -> dict[VariableKey, Variable]:
-    """Return the variables in the user's code that anything but the queries of ``cls`` can reach."""
-    search = _Search(cls, overlay)
-    search.run()
-    return search.variables
+    """Return the variables in the user's code that anything but the queries of ``cls`` can reach.
+
+    Those of the queries count if they name the same container, as after ``from store import orders``.
+    """
+    variables = _Search(cls, overlay, includes_queries=False).run()
+    values = (variable.read() for variable in variables.values())
+    containers = {id(value) for value in values if issubclass(type(value), MutableMapping | MutableSequence | set)}
+    if containers:
+        with_queries = _Search(cls, overlay, includes_queries=True).run()
+        aliases = {key: each for key, each in with_queries.items() if id(each.read()) in containers}
+        variables |= {key: each for key, each in aliases.items() if key not in variables and not each.is_attributes}
+    return variables
+
+
+def check_iterator(cls: type, name: str, value: Any) -> None:
+    """Raise BadConfiguration if a variable that cannot be saved is an iterator, because every use changes it."""
+    kind = type(value)
+    is_standard = kind.__module__ in ("builtins", "itertools")  # unlike a file or a cursor
+    if is_standard and issubclass(kind, Iterator):
+        raise BadConfiguration(
+            f"{cls.__name__} uses {name}, a {kind.__name__} that cannot be saved, so it would start over after a "
+            "restart. Keep its position in an attribute instead, such as a number that __init__ sets and a command "
+            "increases"
+        )
 
 
 class _Search:
-    def __init__(self, cls: type, overlay: Overlay | None) -> None:
+    def __init__(self, cls: type, overlay: Overlay | None, *, includes_queries: bool) -> None:
         self.variables: dict[VariableKey, Variable] = {}
         self._cls = cls
         self._overlay = overlay
+        self._includes_queries = includes_queries
         self._seen = {id(base): base for base in cls.__mro__}  # `ClassState` has their attributes
         self._modules: list[ModuleType] = []
         self._pending: list[Callable[[], None]] = []
         marks = marked_methods(cls)
-        self._queries = {name for name, mark in marks.items() if not mark.is_command}
+        self._queries = {name for name, mark in marks.items() if not (mark.is_command or includes_queries)}
         self._mentioned = {name for name in dir(cls) if name.startswith("__")} | (marks.keys() - self._queries)
 
-    def run(self) -> None:
+    def run(self) -> dict[VariableKey, Variable]:
         """Follow each attribute name that the code mentions, on the class and on each module that it uses."""
         size = None
         while size != (size := (len(self._seen), len(self._mentioned))):
@@ -95,6 +118,7 @@ class _Search:
                         self._add(self._scope(module.__name__), Variable(vars(module), name))
             while self._pending:
                 self._pending.pop()()
+        return self.variables
 
     def _scope(self, module: str) -> str:
         """Omit the name of the class's own module, because an upgrade may move the class."""
@@ -167,6 +191,8 @@ class _Search:
             self._add(scope, Variable(namespace, name))
         for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
             self._add(f"{path or scope}:{function.__qualname__}", Variable(cell, name))
+        for name in list(vars(function)):
+            self._add(f"{path or scope}:{function.__qualname__}.", Variable(function, name))
         for code in nested_code_objects(function.__code__):
             self._mentioned.update(code.co_names)
             for module in _imported_modules(code, namespace.get("__package__") or ""):
@@ -174,7 +200,7 @@ class _Search:
 
     def _follow_import(self, module: str) -> None:
         """Import a module now that a function imports when it runs, because its first values must be known."""
-        if self._overlay is not None and self._is_users(module):
+        if self._overlay is not None and self._is_users(module) and not self._includes_queries:
             with suppress(Exception):  # the function gets this error too
                 self._follow(self._overlay.import_module(module), "")
 

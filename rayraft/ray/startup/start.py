@@ -12,11 +12,9 @@ import msgspec
 from rayraft.archive.options import Archive
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
 from rayraft.errors import WrongArchive
-from rayraft.machine.code.class_state import class_state_warning
 from rayraft.machine.sharding.routing_table import Table
 from rayraft.ray.admin.cluster import Cluster
 from rayraft.ray.admin.deadlines import deadline
-from rayraft.ray.admin.notices import warn_once
 from rayraft.ray.constructor_arguments import resolve_references
 from rayraft.ray.discovery.names import list_groups, shard_numbers_in
 from rayraft.ray.machines.disk_survey import DiskSurvey
@@ -145,8 +143,6 @@ class BackupToRestore(NamedTuple):
 
 def start_object(options: StartOptions, shards: int | None, backup: BackupToRestore | None = None) -> Handle:
     """Implement `start` and `restore` for validated options."""
-    if warning := class_state_warning(options.cls):
-        warn_once(warning, warning)
     ensure_ray()
     rules = options.spec_template.placement
     if not (rules.allow_colocated or rules.where or rules.machines) and job_owns_ray_cluster():  # it has one machine

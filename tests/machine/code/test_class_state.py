@@ -1,4 +1,4 @@
-"""Snapshots and upgrades keep state in attributes of the class, and the user is told where such state belongs."""
+"""Snapshots, upgrades and rollbacks cover state in attributes of the class."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 
 from rayraft.errors import StateDiverged
+from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.api.decorators import command, query
 from rayraft.machine.checks.determinism import check_determinism
-from rayraft.machine.code.class_state import class_state_warning
 from rayraft.machine.code.classes import pack_class
-from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
+from rayraft.machine.wire.requests import GLOBAL_RULES
 from tests.machine.support import ask, run, saved
 
 
@@ -39,6 +39,11 @@ def ledger() -> Any:
             self.names.append(who)
             type(self).count += 1
             return self.balance[who]
+
+        @command(atomic=True)
+        def withdraw(self, who: str, amount: int) -> None:
+            if self.deposit(who, -amount) < 0:
+                raise ValueError("overdrawn")
 
         @command
         def square(self, number: int) -> int:
@@ -85,13 +90,18 @@ def test_upgrade_keeps_mutated_class_attributes_and_uses_the_new_constants() -> 
     assert run(machine, "deposit", "ann", 1) == 110
 
 
-def test_warning_names_mutated_class_attributes_and_suggests_a_fix() -> None:
-    told = class_state_warning(ledger())
-    assert "Ledger keeps state in a class attribute (balance, squares)" in told
-    assert told.endswith(
-        "\n    def __init__(self):\n        self.balance = defaultdict(int)\n        self.squares = {}"
-    )
-    assert class_state_warning(KeyValue) == ""
+@pytest.mark.parametrize(("rules", "expected"), [(GLOBAL_RULES, (100, 1)), (GLOBAL_RULES - 1, (-50, 2))])
+def test_atomic_command_rolls_back_class_attributes(
+    rules: int, expected: tuple[int, int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(APPLY_CONTEXT, "rules", rules)
+    cls = ledger()
+    machine, rates = ObjectMachine(cls), cls.RATES
+    run(machine, "deposit", "ann", 100)
+    with pytest.raises(ValueError, match="overdrawn"):
+        run(machine, "withdraw", "ann", 150)
+    assert ask(machine, "balance_of", "ann") == expected
+    assert cls.RATES is rates
 
 
 @pytest.mark.long

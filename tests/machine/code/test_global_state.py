@@ -31,11 +31,25 @@ COUNTERS = {
     "next_id = Ids().take\n",
     "objects": "class Order:\n    pass\norders = []\ndef next_id():\n    orders.append(Order())\n"
     "    return sum(type(each) is Order for each in orders)\n",
+    "function": "def next_id():\n    next_id.last += 1\n    return next_id.last\nnext_id.last = 0\n",
+    "factory": "seen = []\n@dataclasses.dataclass\nclass Order:\n"
+    "    id: int = dataclasses.field(default_factory=lambda: seen.append(0) or len(seen))\n"
+    "def next_id():\n    return Order().id\n",
     "closure": "def make():\n    last = 0\n    def take():\n        nonlocal last\n        last += 1\n"
     "        return last\n    return take\nnext_id = make()\n",
 }
 if sys.version_info < (3, 12):  # later versions deprecate pickling it
     COUNTERS["count"] = "import itertools\nids = itertools.count(1)\ndef next_id():\n    return next(ids)\n"
+    COUNTERS["method of count"] = (
+        "import itertools\n@dataclasses.dataclass\nclass Order:\n"
+        "    id: int = dataclasses.field(default_factory=itertools.count(1).__next__)\n"
+        "def next_id():\n    return Order().id\n"
+    )
+FAILING_COMMAND = """
+    @rayraft.command(atomic=True)
+    def fail(self):
+        raise ValueError(next_id())
+"""
 RESOURCES = """
 import logging, threading
 log, lock, model, connection, FEE = logging.getLogger("shop"), threading.Lock(), None, None, 1
@@ -122,10 +136,44 @@ def test_resources_constants_and_caches_of_queries_are_not_saved(shop: Deploymen
     assert place_order(shop) == 2
 
 
-def test_global_generator_is_refused(shop: Deployment) -> None:
-    write_code(shop, "module", "ids = (number for number in range(9))\ndef next_id():\n    return next(ids)\n")
+@pytest.mark.parametrize("kind", COUNTERS)
+def test_atomic_command_rolls_back_a_global(shop: Deployment, kind: str) -> None:
+    shop.run_script("from shop_models import Store", shop_models=COUNTERS[kind] + STORE + FAILING_COMMAND)
     shop.start()
-    with shop.on_node(), pytest.raises(BadConfiguration, match="uses the global ids, a generator that cannot be saved"):
+    for number in 1, 2:
+        with shop.on_node(), pytest.raises(ValueError, match=str(number)):
+            run(shop.machine, "fail")
+        assert place_order(shop) == number
+
+
+@pytest.mark.parametrize("name", ["orders", "self.orders"])
+def test_query_sees_a_restored_global_under_another_name(shop: Deployment, name: str) -> None:
+    extras = "orders = []\ndef next_id():\n    orders.append(0)\n    return len(orders)\n"
+    models = "from shop_extras import next_id, orders" + STORE
+    models += f"    @rayraft.query\n    def count(self):\n        return len({name})\n"
+    if name != "orders":
+        models += "    def __init__(self):\n        self.orders = orders\n"
+    shop.run_script("from shop_models import Store", shop_models=models, shop_extras=extras)
+    shop.start()
+    place_order(shop)
+    forget_modules()
+    shop.restart()
+    place_order(shop)
+    with shop.on_node():
+        assert ask(shop.machine, "count") == 2
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "ids = (number for number in range(9))\ndef next_id():\n    return next(ids)\n" + STORE,
+        STORE.replace("next_id()", "next(self.ids)") + "    ids = (number for number in range(9))\n",
+    ],
+)
+def test_generator_outside_the_object_is_refused(shop: Deployment, code: str) -> None:
+    shop.run_script("from shop_models import Store", shop_models=code)
+    shop.start()
+    with shop.on_node(), pytest.raises(BadConfiguration, match="uses ids, a generator that cannot be saved"):
         shop.machine.snapshots.check_picklable()
 
 
