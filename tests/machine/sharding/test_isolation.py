@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import bisect
 import copy
 import heapq
 import json
 import pickle
+import random
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from functools import partial
 from typing import Any
 
+import msgspec
+import numpy
 import pytest
 from sortedcontainers import SortedDict
 
@@ -154,7 +158,7 @@ def test_every_way_to_write_another_key_is_refused(make: Any, code: str, key: st
 
 
 @pytest.mark.parametrize("make", [dict, rayraft.DiskDict])
-@pytest.mark.parametrize("size", [3, 3_000])
+@pytest.mark.parametrize("size", [3, 30, 3_000])
 @pytest.mark.parametrize("key", [FAR, NEAR])
 def test_changes_in_place_are_reverted(make: Any, size: int, key: str) -> None:
     def change(self: Any) -> None:
@@ -175,10 +179,129 @@ def test_changes_in_place_are_reverted(make: Any, size: int, key: str) -> None:
 
     numbers = range(size)
     lists = [[number] for number in numbers]
-    history = [lists, deque(numbers), {n: [] for n in numbers}, set(numbers), bytearray(size), list(numbers[:500])]
+    history = [lists, deque(numbers), {n: [] for n in numbers}, set(numbers), bytearray(size), list(numbers)]
     machine = bank(make, Account(100, history))
     assert_refused(machine, change)
     assert machine.instance.obj.rows[ANN] == Account(100, history)
+
+
+STEPS: dict[Any, list[Callable[[Any, int], Any]]] = {
+    list: [
+        lambda items, number: items.append([number]),
+        lambda items, number: items.extend([[number]] * 2),
+        lambda items, number: items.insert(number - 50, [number]),
+        lambda items, number: items.pop(number % len(items)).append(1),
+        lambda items, number: items.__setitem__(-number % len(items), [number]),
+        lambda items, number: bisect.insort(items, [number]),
+        lambda items, number: next(reversed(items)).append(1),
+        lambda items, number: (items + items)[number % len(items)].append(1),
+        lambda items, number: ([[0]] + items)[-1].append(1),  # noqa: RUF005
+        lambda items, number: heapq.heappush(items, [number]),
+        lambda items, number: heapq.heappop(items).append(1),
+        lambda items, number: heapq.heapreplace(items, [number]).append(1),
+        lambda items, number: heapq.heappushpop(items, [number]).append(1),
+        lambda items, number: heapq.heapify(items),
+    ],
+    deque: [
+        lambda items, number: items.append([number]),
+        lambda items, number: items.appendleft([number]),
+        lambda items, number: items.pop().append(1),
+        lambda items, number: items.popleft().append(1),
+        lambda items, number: items.__setitem__(number % len(items), [number]),
+        lambda items, number: items.extend([[number]] * 2),
+    ],
+    dict: [
+        lambda items, number: items.pop(number, []).append(1),
+        lambda items, number: items.popitem()[1].append(1),
+        lambda items, number: items.setdefault(number, []).append(1),
+        lambda items, number: next(iter(items.values())).append(1),
+        lambda items, number: next(reversed(items.items()))[1].append(1),
+    ],
+}
+
+
+@pytest.mark.parametrize("size", [20, 131])
+@pytest.mark.parametrize(
+    ("kind", "make"),
+    [
+        (list, list),
+        (deque, deque),
+        (deque, lambda values: deque(values, len(values))),
+        (dict, lambda values: dict(enumerate(values))),
+        (dict, lambda values: OrderedDict(enumerate(values))),
+    ],
+)
+def test_any_steps_on_a_large_container_are_reverted_or_run_as_usual(kind: type, make: Any, size: int) -> None:
+    def take_steps(items: Any, seed: int) -> None:
+        generator = random.Random(seed)
+        for step in generator.choices(STEPS[kind], k=4):
+            step(items, generator.randrange(100))
+
+    for seed in range(100):
+        expected = make([[number * 7 % size] for number in range(size)])
+        machine = bank(value=expected)
+        with pytest.raises(BadCall, match="as it was before"):
+            do(machine, lambda self, seed=seed: (take_steps(self.rows[ANN], seed), self.rows[FAR]))
+        assert _unordered(machine.instance.obj.rows[ANN]) == _unordered(expected)
+        machine = bank(value=expected)
+        do(machine, lambda self, seed=seed: take_steps(self.rows[ANN], seed))
+        take_steps(expected, seed)
+        assert machine.instance.obj.rows[ANN] == expected
+
+
+def _unordered(items: Any) -> Any:
+    """A revert puts a deleted key at the end of a dict."""
+    return dict(items) if isinstance(items, dict) else items
+
+
+@pytest.mark.parametrize("package", ["numpy", "torch"])
+def test_large_array_in_a_row_is_reverted(package: str) -> None:
+    def move(self: Any) -> None:
+        self.rows[ANN] -= 1
+        self.rows[FAR] += 1
+
+    machine = bank(value=pytest.importorskip(package).ones(1_000_000))
+    with pytest.raises(BadCall, match="as it was before"):
+        do(machine, move)
+    assert machine.instance.obj.rows[ANN].sum() == 1_000_000
+
+
+@pytest.mark.parametrize("kind", ["ndarray", "DataFrame"])
+def test_refusal_names_what_only_an_atomic_command_reverts(kind: str) -> None:
+    def change(self: Any) -> None:
+        self.audit[:] = 0.0
+        self.rows[FAR] = 1
+
+    machine = bank()
+    ones = numpy.ones(100_000)
+    machine.instance.obj.audit = ones if kind == "ndarray" else pytest.importorskip("pandas").DataFrame(ones)
+    assert_refused(machine, change, "change_atomically")
+    with pytest.raises(BadCall, match=f"type {kind} is reverted only if the command has atomic=True"):
+        do(machine, change)
+
+
+def test_libraries_accept_the_large_containers_of_a_command() -> None:
+    pandas, yaml = pytest.importorskip("pandas"), pytest.importorskip("yaml")
+
+    def describe(self: Any) -> Any:
+        records, numbers, counts = history = self.rows[ANN].history
+        texts = json.dumps(history), yaml.safe_dump([records, numbers]), msgspec.json.encode(history), repr(history)
+        tables = pandas.DataFrame(records).to_dict(), pandas.Series(numbers).sum(), pandas.Series(counts).sum()
+        copies = copy.deepcopy(history), pickle.loads(pickle.dumps(history)), asdict(Account(0, records))
+        sums = list(numbers + numpy.array(numbers)), counts + counts, counts.most_common(2)
+        return texts, tables, copies, sums, [type(each) in (list, Counter) for each in history], history
+
+    history = [[{"id": number} for number in range(200)], list(range(200)), Counter(map(str, range(200)))]
+    machine = bank(value=Account(0, history))
+    assert do(machine, describe) == describe(machine.instance.obj)
+
+
+def test_loop_over_rows_that_refer_to_an_attribute_may_change_that_attribute() -> None:
+    machine = bank()
+    obj = machine.instance.obj
+    obj.rows[NEAR] = Account(0, obj.audit)
+    do(machine, lambda self: self.audit.append(len([*self.rows.values()])))
+    assert obj.audit == [2]
 
 
 def test_refusal_reverts_a_disk_value_that_an_attribute_refers_to() -> None:

@@ -28,8 +28,8 @@ from rayraft.machine.disk.tables import MISSING, StoredTable
 from rayraft.machine.disk.values import record_hash
 from rayraft.machine.hashing.content import content_digest
 from rayraft.machine.sharding.by_key import declared_attributes
-from rayraft.machine.sharding.isolation.interception import Interceptions, Listener, stored_value
-from rayraft.machine.sharding.isolation.undo import SCALAR_TYPES, KeyChanges, UndoLog, is_same
+from rayraft.machine.sharding.isolation.interception import SCALAR_TYPES, Interceptions, Listener, stored_value
+from rayraft.machine.sharding.isolation.undo import ANYWHERE, OWN_ROW, KeyChanges, Origin, UndoLog, is_same
 from rayraft.machine.sharding.moves.partitions import KEY_VALUE_DATA, NO_SLOT, is_key_value, slot_for_row
 from rayraft.machine.sharding.moves.strays import describe_access, record_stray_write
 from rayraft.machine.sharding.routes import Route
@@ -87,6 +87,8 @@ class _Call:
         self._name = name
         self._route = route
         self._keys = keys
+        # Most calls use only this key, which then needs no hashing.
+        self.first_key = keys[0] if keys and type(keys[0]) in (str, int, bytes) else MISSING
         self._slots: set[int] | None = None
         self._interceptions = Interceptions()
         self._containers: dict[str, Any] = {}  # by attribute: a dict, a set or a `StoredTable`
@@ -113,7 +115,7 @@ class _Call:
         """Return whether a row moves with one of the call's keys."""
         if not self._keys:
             return False
-        if key is self._keys[0] and type(key) is str:  # the common case needs no hashing
+        if key is self.first_key:
             return True
         if self._slots is None:
             self._slots = {*map(slot_for_row, self._keys)} - {NO_SLOT}
@@ -156,7 +158,10 @@ class _Call:
                 self._refusal += f", but the key {reprlib.repr(key)} can belong to another shard"
 
     def _error(self) -> BadCall:
-        return BadCall(f"{self._refusal}. The call was refused, and this shard is as it was before. {_REMEDY}")
+        return BadCall(f"{self._refusal}. The call was refused, {self._outcome()}. {_REMEDY}")
+
+    def _outcome(self) -> str:
+        return "and this shard is as it was before"
 
 
 class _Command(_Call):
@@ -173,7 +178,7 @@ class _Command(_Call):
     def run(self, attributes: tuple[str, ...], method: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         rows = self._services.rows
         self._find_containers(attributes)
-        self._log = UndoLog(self._interceptions, [self._object, *self._containers.values()])
+        self._log = UndoLog(self._interceptions, self._object, self._containers.values())
         checkpoint = None
         try:
             # Only a refusal rolls the rows back. Any other exception keeps the command's changes, as in Python.
@@ -215,9 +220,8 @@ class _Command(_Call):
             self._interceptions.add(container, changes)
         if not self.is_strict:
             return None
-        for value in log.save_fields(self._object):
-            log.save(value)
-        return self._services.checkpoint(log.save)
+        log.save_attributes()
+        return self._services.checkpoint(lambda timers: log.save(timers) if timers else {})
 
     def _call(self, method: Callable[..., Any], args: Any, kwargs: Any) -> tuple[Any, BaseException | None]:
         """Return the result or the exception, once the values from DiskDicts are stored and so have been checked."""
@@ -233,6 +237,20 @@ class _Command(_Call):
             raise
         except BaseException as error:
             return None, error
+
+    def _outcome(self) -> str:
+        if not self._log.unsaved:
+            return super()._outcome()
+        kinds = ", ".join(sorted(self._log.unsaved))
+        return f"but a change inside an object of type {kinds} is reverted only if the command has atomic=True"
+
+    def origin_of(self, attribute: str, key: Any) -> Origin:
+        """Return how to save the value of an existing row."""
+        if self._keys is None and self.has_iterated and self._shard.move is None:  # spares a loop the hashing
+            return ANYWHERE
+        if not self.may_write(key):
+            return Origin(foreign_row=(attribute, key))
+        return ANYWHERE if self._keys is None else OWN_ROW
 
     def may_write(self, key: Any) -> bool:
         if self._keys is not None:
@@ -293,7 +311,10 @@ class _Lookups(Listener):
         self._is_on_disk = isinstance(container, StoredTable)
 
     def on_read(self, key: Any) -> None:
-        self._call.check_read(self._attribute, decode_key(key) if self._is_on_disk else key)
+        if self._is_on_disk:
+            key = decode_key(key)
+        if key is not self._call.first_key:
+            self._call.check_read(self._attribute, key)
 
     def on_iteration(self) -> None:
         self._call.has_iterated = True
@@ -303,30 +324,27 @@ class _RowChanges(KeyChanges):
     """Checks and saves what a command does to a `by_key` dict or set."""
 
     def __init__(self, command: _Command, attribute: str, container: Any, log: UndoLog) -> None:
-        super().__init__(container, log)
+        super().__init__(container, log, OWN_ROW)
         self._command = command
         self._attribute = attribute
 
     def on_read(self, key: Any) -> None:
-        self._command.check_read(self._attribute, key)
+        if key is not self._command.first_key:
+            self._command.check_read(self._attribute, key)
 
     def on_write(self, key: Any) -> None:
-        self._command.check_write(self._attribute, key)
+        if key is not self._command.first_key:
+            self._command.check_write(self._attribute, key)
 
     def on_iteration(self) -> None:
         self._command.has_iterated = True
 
-    def on_change(self, key: Any, old: Any) -> None:
-        if self._command.is_strict:
-            super().on_change(key, old)
-
     def on_value(self, key: Any, value: Any) -> None:
-        if type(value) in SCALAR_TYPES:
+        if type(value) in SCALAR_TYPES or value is MISSING:
             return
-        if not self._command.may_write(key):
-            self._log.save(value, foreign=(self._attribute, key))
-        elif self._command.is_strict:
-            self._log.save(value)
+        origin = self._command.origin_of(self._attribute, key)
+        if self._command.is_strict or origin.foreign_row is not None:
+            self._log.save(value, origin)
 
 
 def _container_of(obj: Any, attribute: str) -> Any:

@@ -8,14 +8,19 @@ calls it is exactly what the user has made.
 from __future__ import annotations
 
 import ctypes
+import heapq
+import operator
 import types
-from collections import Counter, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, ValuesView
-from functools import cache
+from contextlib import suppress
+from functools import cache, partial
 from typing import Any, Final
 
 from rayraft.machine.disk.tables import MISSING, StoredTable
+from rayraft.util.redirect import Function, redirect
 
+SCALAR_TYPES: Final = frozenset({type(None), bool, int, float, complex, str, bytes})
 _TYPE_OFFSET: Final = object.__basicsize__ - ctypes.sizeof(ctypes.c_void_p)  # the last field of an object's header
 _BUILT_IN_VIEWS: Final[tuple[type, ...]] = type({}.keys()), type({}.values()), type({}.items())
 
@@ -36,10 +41,13 @@ class Listener:
         """A key that had the value ``old``, or `MISSING`, may be assigned or deleted."""
 
     def on_value(self, key: Any, value: Any) -> None:
-        """The caller gets a value, which it may change in place. The key is None in a sequence."""
+        """The caller gets a value that it may change in place. The key is None in a sequence."""
 
-    def on_resize(self, inverse: Callable[[], object]) -> None:
-        """A sequence has grown or lost one item, which ``inverse`` reverts."""
+    def on_removed_value(self, value: Any) -> None:
+        """Like `on_value`, for a value that no longer belongs to its key."""
+
+    def on_step(self, inverse: Callable[[], object]) -> None:
+        """A sequence changes in a way that ``inverse`` reverts."""
 
     def on_rewrite(self) -> None:
         """A sequence is about to change in any other way."""
@@ -53,46 +61,43 @@ def _listener_of(container: Any) -> Listener:
     return _listeners.get(id(container), _NOBODY)
 
 
-def own_type(value: Any) -> type:
-    """Return the type that a value has between calls."""
-    cls: type = value.__class__ if id(value) in _listeners else type(value)
-    return cls
-
-
 class Interceptions:
     """The containers that one call has listeners for. `end` must follow, whatever the call does."""
 
     def __init__(self) -> None:
-        self._containers: list[tuple[Any, type]] = []
+        self._containers: list[tuple[Any, type, ctypes.c_void_p]] = []
 
     def add(self, container: Any, listener: Listener) -> None:
         """Listen to a dict, set, list, deque or `StoredTable`, unless it already has a listener."""
         if id(container) not in _listeners:
             cls: type = type(container)
             subclass = _intercepting_subclass(cls)
-            self._containers.append((container, cls))
+            field = _type_field(container)
+            self._containers.append((container, cls, field))
             _listeners[id(container)] = listener
-            _set_type(container, subclass)
+            field.value = id(subclass)
 
     def end(self) -> None:
         while self._containers:
-            container, cls = self._containers.pop()
-            _set_type(container, cls)
+            container, cls, field = self._containers.pop()
+            field.value = id(cls)
             del _listeners[id(container)]
 
 
-def _set_type(container: Any, cls: type) -> None:
-    """Assign ``__class__``, which Python allows only for classes that are written in Python.
+def _type_field(container: Any) -> ctypes.c_void_p:
+    """Return the pointer to an object's type, since Python lets only its own classes assign ``__class__``.
 
-    This is safe because the subclass adds no field, both types stay alive, and the container gets its own type back
-    before it can be freed.
+    Changing it is safe because the subclass adds no field, both types stay alive, and the container gets its own type
+    back before it can be freed.
     """
-    ctypes.c_void_p.from_address(id(container) + _TYPE_OFFSET).value = id(cls)
+    return ctypes.c_void_p.from_address(id(container) + _TYPE_OFFSET)
 
 
 @cache
 def _intercepting_subclass(cls: type) -> type:
     hooks = next(hooks for kind, hooks in _HOOKS.items() if issubclass(cls, kind))
+    if hooks is _ListHooks:
+        _redirect_heap_functions()
     namespace = {
         "__slots__": (),
         "__module__": cls.__module__,
@@ -101,9 +106,16 @@ def _intercepting_subclass(cls: type) -> type:
         "__repr__": _with_own_type(cls, "__repr__"),
         "__reduce_ex__": _with_own_type(cls, "__reduce_ex__"),
     }
-    subclass = types.new_class(cls.__name__, (hooks, cls), exec_body=lambda body: body.update(namespace))
+    options = {"metaclass": _metaclass_equal_to(cls)}
+    subclass = types.new_class(cls.__name__, (hooks, cls), options, lambda body: body.update(namespace))
     assert subclass.__basicsize__ == cls.__basicsize__, "the layouts are the same"
     return subclass
+
+
+def _metaclass_equal_to(cls: type) -> type:
+    """Let the subclass pass for ``cls`` in ``type(rows) == dict``, and in tables of types such as PyYAML's."""
+    namespace = {"__eq__": lambda self, other: other is self or other is cls, "__hash__": lambda self: hash(cls)}
+    return type("Intercepting", (type(cls),), namespace)
 
 
 def _with_own_type(cls: type, name: str) -> Callable[..., Any]:
@@ -111,11 +123,11 @@ def _with_own_type(cls: type, name: str) -> Callable[..., Any]:
 
     def method(self: Any, /, *args: Any) -> Any:
         subclass = type(self)
-        _set_type(self, cls)
+        _type_field(self).value = id(cls)
         try:
             return getattr(self, name)(*args)
         finally:
-            _set_type(self, subclass)
+            _type_field(self).value = id(subclass)
 
     return method
 
@@ -170,6 +182,13 @@ def _before_deletion(container: Any, *args: Any) -> tuple[Any, ...]:
     return args
 
 
+def _before_pop(container: Any, *args: Any) -> tuple[Any, ...]:
+    _before_deletion(container, *args)
+    for key in args[:1]:
+        _listener_of(container).on_removed_value(stored_value(container, key))
+    return args
+
+
 def _before_any_deletion(container: Any, *args: Any) -> tuple[Any, ...]:
     listener = _listener_of(container)
     for key in container:
@@ -186,6 +205,10 @@ class _DictHooks:
         value = super().__getitem__(key)  # type: ignore[misc]
         listener.on_value(key, value)
         return value
+
+    def __setitem__(self: Any, key: Any, value: Any) -> None:
+        _before_write(self, key)
+        super().__setitem__(key, value)  # type: ignore[misc]
 
     def get(self: Any, key: Any, *args: Any, **kwargs: Any) -> Any:
         listener = _listener_of(self)
@@ -207,6 +230,7 @@ class _DictHooks:
         listener.on_iteration()
         key, value = super().popitem(*args, **kwargs)  # type: ignore[misc]
         listener.on_change(key, value)
+        listener.on_removed_value(value)
         return key, value
 
     def update(self: Any, /, *args: Any, **named: Any) -> Any:
@@ -260,17 +284,21 @@ class _View:
         """Wrap a view that is written in C. Any other reaches the values through the dict's methods."""
         return cls(mapping, view) if isinstance(view, _BUILT_IN_VIEWS) else view
 
-    def _reporting(self, keys: Iterator[Any], items: Iterator[Any]) -> Iterator[Any]:
+    def _reporting(self, direction: Callable[[Any], Iterator[Any]]) -> Iterator[Any]:
         listener = _listener_of(self._mapping)
-        for key, item in zip(keys, items, strict=False):
-            listener.on_value(key, stored_value(self._mapping, key))
-            yield item
+        listener.on_iteration()
+        is_items = isinstance(self, ItemsView)
+        kind: Any = OrderedDict if isinstance(self._mapping, OrderedDict) else dict
+        for key, value in direction(kind.items(self._mapping)):
+            if type(value) not in SCALAR_TYPES:
+                listener.on_value(key, value)
+            yield (key, value) if is_items else value
 
     def __iter__(self) -> Iterator[Any]:
-        return self._reporting(iter(self._mapping), iter(self._view))
+        return self._reporting(iter)
 
     def __reversed__(self) -> Iterator[Any]:
-        return self._reporting(reversed(self._mapping), reversed(self._view))
+        return self._reporting(reversed)
 
     def __repr__(self) -> str:
         return repr(self._view)
@@ -283,8 +311,8 @@ class _View:
 
 
 class _Keys(_View, KeysView[Any]):
-    def _reporting(self, keys: Iterator[Any], items: Iterator[Any]) -> Iterator[Any]:
-        return keys
+    def _reporting(self, direction: Callable[[Any], Iterator[Any]]) -> Iterator[Any]:
+        return direction(self._mapping)
 
 
 class _Values(_View, ValuesView[Any]):
@@ -300,8 +328,8 @@ class _Items(_View, ItemsView[Any, Any]):
 # With `__iter__` overridden, `dict(rows)` and `rows.copy()` get each value through `__getitem__`.
 _hook(_DictHooks, "__iter__ __reversed__", _before_iteration)
 _hook(_DictHooks, "__contains__", _before_read)
-_hook(_DictHooks, "__setitem__", _before_write)
-_hook(_DictHooks, "__delitem__ pop", _before_deletion)
+_hook(_DictHooks, "__delitem__", _before_deletion)
+_hook(_DictHooks, "pop", _before_pop)
 _hook(_DictHooks, "clear", _before_any_deletion)
 _hook(_DictHooks, "__ior__", _before_update)
 
@@ -348,6 +376,26 @@ class _SequenceHooks:
             _listener_of(self).on_value(None, value)
         return found
 
+    def __setitem__(self: Any, index: Any, value: Any) -> None:
+        if isinstance(index, slice):
+            _listener_of(self).on_rewrite()
+        else:
+            with suppress(IndexError):  # the assignment raises it
+                old = super().__getitem__(index)  # type: ignore[misc]
+                _listener_of(self).on_step(partial(operator.setitem, self, index, old))
+        super().__setitem__(index, value)  # type: ignore[misc]
+
+    def __iter__(self: Any) -> Iterator[Any]:
+        return _reporting_values(self, super().__iter__())  # type: ignore[misc]
+
+    def __reversed__(self: Any) -> Iterator[Any]:
+        return _reporting_values(self, super().__reversed__())  # type: ignore[misc]
+
+    def insert(self: Any, index: Any, value: Any) -> None:
+        position = len(range(len(self))[:index])
+        super().insert(index, value)  # type: ignore[misc]
+        _listener_of(self).on_step(partial(operator.delitem, self, position))
+
     def pop(self: Any, *index: Any) -> Any:
         length = len(self)
         value = super().pop(*index)  # type: ignore[misc]
@@ -356,8 +404,32 @@ class _SequenceHooks:
         return value
 
 
+class _ListHooks(_SequenceHooks):
+    __slots__ = ()
+
+    def __add__(self: Any, other: Any) -> Any:
+        _before_all_values(self)
+        return super().__add__(other) if isinstance(other, list) else NotImplemented  # type: ignore[misc]
+
+    def __radd__(self: Any, other: Any) -> Any:
+        _before_all_values(self)
+        return NotImplemented  # the left operand goes on to concatenate
+
+
 class _DequeHooks(_SequenceHooks):
     __slots__ = ()
+
+    def append(self: Any, value: Any) -> None:
+        is_full = len(self) == self.maxlen
+        inverse = partial(deque.appendleft, self, self[0]) if is_full else partial(deque.pop, self)
+        super().append(value)  # type: ignore[misc]
+        _listener_of(self).on_step(inverse)
+
+    def appendleft(self: Any, value: Any) -> None:
+        is_full = len(self) == self.maxlen
+        inverse = partial(deque.append, self, self[-1]) if is_full else partial(deque.popleft, self)
+        super().appendleft(value)  # type: ignore[misc]
+        _listener_of(self).on_step(inverse)
 
     def popleft(self: Any) -> Any:
         value = super().popleft()  # type: ignore[misc]
@@ -365,23 +437,22 @@ class _DequeHooks(_SequenceHooks):
         return value
 
 
+def _reporting_values(sequence: Any, values: Iterator[Any]) -> Iterator[Any]:
+    listener = _listener_of(sequence)
+    for value in values:
+        if type(value) not in SCALAR_TYPES:
+            listener.on_value(None, value)
+        yield value
+
+
 def _after_removal(sequence: Any, position: int, value: Any) -> None:
     listener = _listener_of(sequence)
-    listener.on_resize(lambda: sequence.insert(position, value))
+    listener.on_step(lambda: sequence.insert(position, value))
     listener.on_value(None, value)
 
 
-def _before_growth(sequence: Any, *args: Any) -> tuple[Any, ...]:
-    length = len(sequence)
-
-    def truncate() -> None:
-        while len(sequence) > length:
-            sequence.pop()
-
-    if getattr(sequence, "maxlen", None) is None:
-        _listener_of(sequence).on_resize(truncate)
-    else:  # it may drop items at its other end
-        _listener_of(sequence).on_rewrite()
+def _before_growth(sequence: list[Any], *args: Any) -> tuple[Any, ...]:
+    _listener_of(sequence).on_step(partial(operator.delitem, sequence, slice(len(sequence), None)))
     return args
 
 
@@ -391,21 +462,59 @@ def _before_rewrite(sequence: Any, *args: Any) -> tuple[Any, ...]:
 
 
 def _before_all_values(sequence: Any, *args: Any) -> tuple[Any, ...]:
-    _listener_of(sequence).on_iteration()
+    deque(sequence, maxlen=0)  # iterating reports them
     return args
 
 
-_hook(_SequenceHooks, "__iter__ __reversed__ copy", _before_all_values)
-_hook(_SequenceHooks, "append extend __iadd__", _before_growth)
-_hook(_SequenceHooks, "__setitem__ __delitem__ __imul__ insert remove reverse clear", _before_rewrite)
-_hook(_DequeHooks, "appendleft extendleft rotate", _before_rewrite)
-
-
-class _ListHooks(_SequenceHooks):
-    __slots__ = ()
-
-
+_hook(_SequenceHooks, "copy", _before_all_values)
+_hook(_SequenceHooks, "__delitem__ __imul__ remove reverse clear", _before_rewrite)
+_hook(_ListHooks, "append extend __iadd__", _before_growth)
 _hook(_ListHooks, "sort", _before_rewrite)
+_hook(_DequeHooks, "extend __iadd__ extendleft rotate", _before_rewrite)
+
+
+@cache
+def _redirect_heap_functions() -> None:
+    """Report what `heapq` does to a list, since it bypasses the list's methods."""
+    for name in ("heapify", "heappush", "heappop", "heapreplace", "heappushpop"):
+        redirect(getattr(heapq, name), partial(_reporting_heap_function, name))
+
+
+def _reporting_heap_function(name: str, original: Function) -> Function:
+    def function(heap: Any, /, *args: Any) -> Any:
+        if (listener := _listeners.get(id(heap))) is None or not isinstance(heap, list):
+            return original(heap, *args)
+        if name == "heapify" or not heap:
+            listener.on_rewrite()
+        else:
+            listener.on_step(_inverse_of_heap_function(name, heap))
+        result = original(heap, *args)
+        listener.on_value(None, result)
+        return result
+
+    return function
+
+
+def _inverse_of_heap_function(name: str, heap: list[Any]) -> Callable[[], None]:
+    """Save the last item, and the path from the root to a leaf along which the function moves items."""
+    item = partial(list.__getitem__, heap)
+    length = len(heap)
+    end = length - 1 if name == "heappop" else length
+    position = (length - 1) // 2 if name == "heappush" else 0
+    while name != "heappush" and (left := 2 * position + 1) < end:
+        position = left if left + 1 == end or item(left) < item(left + 1) else left + 1
+    path = {position: item(position)}
+    while position:
+        position = (position - 1) // 2
+        path[position] = item(position)
+    last = item(-1)
+
+    def inverse() -> None:
+        heap[length - 1 :] = [last]
+        for position, value in path.items():
+            heap[position] = value
+
+    return inverse
 
 
 # --- the table behind a DiskDict --------------------------------------------------------------------------------------

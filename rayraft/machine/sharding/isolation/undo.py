@@ -6,6 +6,7 @@ and the fields of objects instead, and listens to large containers, so it saves 
 
 from __future__ import annotations
 
+import math
 import sys
 import types
 from array import array
@@ -14,25 +15,36 @@ from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from enum import Enum
 from functools import cache
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from rayraft.machine.disk.disk_dict import DiskDict
 from rayraft.machine.disk.tables import MISSING
 from rayraft.machine.disk.values import is_package_class
-from rayraft.machine.sharding.isolation.interception import Interceptions, Listener, own_type, stored_value
+from rayraft.machine.sharding.isolation.interception import SCALAR_TYPES, Interceptions, Listener, stored_value
 
 Value = TypeVar("Value")
-# These bound the work for each row or attribute.
-MAX_COPIED_ITEMS: Final = 128  # in all its containers; the remaining containers get listeners
-MAX_OBJECTS: Final = 2_000
-MAX_ARRAY_BYTES: Final = 256 << 10
-MAX_HEAP_ITEMS: Final = 2_048  # `heapq` bypasses a list's methods, so a list up to this size is also copied
+# A container gets a listener instead of a copy if it exceeds the first limit, or what is left of the second.
+MAX_COPIED_ITEMS: Final = 128
+MAX_COPIED_OBJECTS: Final = 8  # the items that are not scalars, in all containers of one value
+MAX_PACKAGE_OBJECTS: Final = 128  # instead, inside an object of a package, whose containers get no listeners
+MAX_WALKED_OBJECTS: Final = 2_000  # ends a chain of objects that has no container in it, such as a linked list
 
-SCALAR_TYPES: Final = frozenset({type(None), bool, int, float, complex, str, bytes})
 _BASIC_CONTAINERS: Final = OrderedDict, dict, set, list, deque
 _STANDARD_CONTAINERS: Final = frozenset({*_BASIC_CONTAINERS, defaultdict, Counter})
+_ARRAY_CLASSES: Final = ("numpy", "ndarray"), ("torch", "Tensor")
 # The objects of these packages, such as loggers, threads and handles, are not data, and other threads may use them.
 _INFRASTRUCTURE: Final = sys.stdlib_module_names - {"collections", "types", "queue"} | {"ray", "rayraft"}
+
+
+class Origin(NamedTuple):
+    """Where a command has reached a value."""
+
+    foreign_row: tuple[str, Any] | None = None  # the attribute and the key, if the command must not change that row
+    max_array_bytes: float = 256 << 10  # the command may never use the value, so saving it must be cheap
+
+
+ANYWHERE: Final = Origin()
+OWN_ROW: Final = Origin(max_array_bytes=math.inf)  # a row of the command's keys
 
 
 def is_same(old: Any, new: Any) -> bool:
@@ -55,88 +67,126 @@ class Image:
 
 
 class UndoLog:
-    """The images of one command. ``foreign`` names the row that a value belongs to, if the command must not change it.
+    """The images of one command.
 
     1. A value is saved before the command can reach it, so restoring the images in reverse order reverts the command.
+    2. If a value cannot be saved, ``unsaved`` has the name of its type, or that of the package's object around it.
     """
 
-    def __init__(self, interceptions: Interceptions, excluded: Iterable[Any]) -> None:
-        """The caller takes care of the ``excluded`` objects."""
+    def __init__(self, interceptions: Interceptions, obj: Any, containers: Iterable[Any]) -> None:
+        """The caller takes care of the `by_key` ``containers``."""
         self._interceptions = interceptions
-        self._images: list[tuple[Image, Any]] = []
-        self._seen = {id(each): each for each in excluded}
-        self._seen_in_foreign_rows = dict(self._seen)
+        self._object = obj
+        self._images: list[tuple[Image, Origin]] = []
+        self._seen = {id(obj): obj, id(MISSING): MISSING}
+        for container in containers:
+            self._seen[id(container)] = container
+        self.unsaved: set[str] = set()
 
-    def add(self, image: Image, foreign: Any = None) -> None:
-        self._images.append((image, foreign))
+    def add(self, image: Image, origin: Origin = ANYWHERE) -> None:
+        self._images.append((image, origin))
 
-    def save(self, root: Value, foreign: Any = None) -> Value:
-        """Save what is reachable from a value, nearest first, and return the value."""
-        if type(root) in SCALAR_TYPES or root is MISSING:
-            return root
-        seen = self._seen if foreign is None else self._seen_in_foreign_rows
-        items_left = MAX_COPIED_ITEMS
-        pending: list[tuple[Any, bool]] = [(root, False)]
-        for count, (value, is_in_package) in enumerate(pending):
-            if count == MAX_OBJECTS:
-                break
-            if id(value) in seen:
-                continue
-            seen[id(value)] = value
-            kind, has_fields, is_of_package = _layout(own_type(value))
-            is_in_package |= is_of_package
-            parts: Collection[Any] = ()
-            if kind in _BASIC_CONTAINERS and kind.__len__(value) > items_left:
-                if not is_in_package:  # compiled code may insist on the exact types of its own containers
-                    self._listen(value, kind, foreign)
-            elif kind is not None:
-                parts = self._copy(value, kind, foreign)
-                items_left = max(0, items_left - len(parts))
-            if has_fields:
-                parts = [*parts, *self.save_fields(value, foreign)]
-            pending += [(part, is_in_package) for part in parts if type(part) not in SCALAR_TYPES]
-        return root
-
-    def save_fields(self, value: Any, foreign: Any = None) -> Collection[Any]:
-        """Save an object's attributes, but not what is inside them. Return their values."""
-        image = _Fields(value)
-        self.add(image, foreign)
-        return [*image.attributes.values(), *image.slots.values()]
+    def save_attributes(self) -> None:
+        """Save the object's attributes outside `by_key`."""
+        for value in self._save_fields(self._object, ANYWHERE):
+            self.save(value)
 
     def save_attributes_of_subclass(self, container: Any) -> None:
         """Save what a dict or set keeps beside its items, such as the key list of a `SortedDict`."""
-        if own_type(container) not in _STANDARD_CONTAINERS:
-            for value in self.save_fields(container):
+        if type(container) not in _STANDARD_CONTAINERS:
+            for value in self._save_fields(container, ANYWHERE):
                 self.save(value)
 
-    def _copy(self, value: Any, kind: Any, foreign: Any) -> Collection[Any]:
-        """Save the content of a container, and return the values in it."""
-        if kind is tuple:
-            return tuple.__getitem__(value, slice(MAX_OBJECTS))
-        if kind is DiskDict:  # a transaction of the rows reverts its items
-            self.save_fields(value)
-            self.save_fields(value._table)
-            return [getattr(value._table, "kept", None)]  # the values that stay in memory
-        if kind in _BASIC_CONTAINERS:
-            image = _Content(value, kind)
-            self.add(image, foreign)
-            return image.values
-        if (value.nbytes if hasattr(value, "nbytes") else memoryview(value).nbytes) <= MAX_ARRAY_BYTES:
-            self.add(_Array(value), foreign)
-        return ()
+    def save(self, root: Value, origin: Origin = ANYWHERE) -> Value:
+        """Save what is reachable from a value, and return the value."""
+        if type(root) not in SCALAR_TYPES and id(root) not in self._seen:
+            self._walk(root, origin)
+        return root
 
-    def _listen(self, container: Any, kind: Any, foreign: Any) -> None:
+    def _walk(self, root: Any, origin: Origin, package_class: str = "") -> None:
+        """Save the nearest objects first. ``package_class`` names the class of ``root`` if a package defines it."""
+        seen = self._seen
+        objects_left = MAX_PACKAGE_OBJECTS if package_class else MAX_COPIED_OBJECTS
+        pending = [root]
+        for value in pending:
+            if id(value) in seen:
+                continue
+            if len(pending) > MAX_WALKED_OBJECTS:
+                self.unsaved.add(type(root).__name__)
+                del pending[MAX_WALKED_OBJECTS:]
+            cls: type = type(value)
+            kind, has_fields, is_of_package, is_opaque = _layout(cls)
+            if is_of_package and not package_class:
+                self._walk(value, origin, cls.__name__)
+                continue
+            seen[id(value)] = value
+            is_saved = not is_opaque
+            if kind in _BASIC_CONTAINERS:
+                parts = self._copy(value, kind, origin, objects_left)
+                if parts is not None:
+                    objects_left -= len(parts)
+                    pending += parts
+                elif package_class:  # compiled code may insist on the exact types of its own containers
+                    is_saved = False
+                else:
+                    self._listen(value, kind, origin)
+            elif kind is tuple:
+                pending += _without_scalars(tuple.__getitem__(value, slice(MAX_WALKED_OBJECTS)))
+            elif kind is DiskDict:
+                pending += self._save_disk_dict(value)
+            elif kind is not None:
+                is_saved = self._save_array(value, kind, origin)
+            if has_fields:
+                pending += self._save_fields(value, origin)
+            if not is_saved:
+                self.unsaved.add(package_class or cls.__name__)
+
+    def _save_fields(self, value: Any, origin: Origin) -> list[Any]:
+        """Save an object's attributes, and return the objects in them."""
+        image = _Fields(value)
+        self._images.append((image, origin))
+        return _without_scalars(image.fields.values())
+
+    def _copy(self, container: Any, kind: Any, origin: Origin, max_objects: int) -> list[Any] | None:
+        """Save the items of a container, and return the objects among them. Return None if there are too many."""
+        if kind.__len__(container) > MAX_COPIED_ITEMS:
+            return None
+        image = _Content(container, kind)
+        parts = _without_scalars(image.values())
+        if len(parts) > max_objects:
+            return None
+        self._images.append((image, origin))
+        return parts
+
+    def _listen(self, container: Any, kind: Any, origin: Origin) -> None:
         changes: SequenceChanges | KeyChanges
         if kind in (list, deque):
-            changes = SequenceChanges(container, kind, self, foreign)
+            changes = SequenceChanges(container, kind, self, origin)
         else:
-            changes = KeyChanges(container, self, foreign)
-        self.add(changes, foreign)
+            changes = KeyChanges(container, self, origin)
+        self.add(changes, origin)
         self._interceptions.add(container, changes)
 
-    def changed_foreign_row(self) -> Any:
-        """Return the first foreign row that the command has changed in place, or None."""
-        return next((foreign for image, foreign in self._images if foreign is not None and image.has_changed()), None)
+    def _save_disk_dict(self, rows: DiskDict[Any, Any]) -> list[Any]:
+        """Return the values that stay in memory. A transaction reverts the items."""
+        self._save_fields(rows, ANYWHERE)
+        self._save_fields(rows._table, ANYWHERE)
+        return [getattr(rows._table, "kept", None)]
+
+    def _save_array(self, value: Any, kind: type, origin: Origin) -> bool:
+        is_buffer = kind in (bytearray, array)
+        size = memoryview(value).nbytes if is_buffer else math.prod(value.shape) * value.dtype.itemsize
+        if size > origin.max_array_bytes:
+            return False
+        self.add(_Tensor(value) if kind.__name__ == "Tensor" else _Array(value), origin)
+        return True
+
+    def changed_foreign_row(self) -> tuple[str, Any] | None:
+        """Return the first foreign row that the command has changed in place."""
+        for image, origin in self._images:
+            if origin.foreign_row is not None and image.has_changed():
+                return origin.foreign_row
+        return None
 
     def undo(self) -> None:
         """Restore everything. The interceptions must have ended."""
@@ -148,19 +198,37 @@ class UndoLog:
         self._images.clear()
 
 
+def _without_scalars(values: Collection[Any]) -> list[Any]:
+    if SCALAR_TYPES.issuperset(map(type, values)):  # the common case runs in C
+        return []
+    return [value for value in values if type(value) not in SCALAR_TYPES]
+
+
+class _Layout(NamedTuple):
+    kind: Any  # the container or array that the class derives from, or None
+    has_fields: bool = False  # whether its attributes are data
+    is_of_package: bool = False
+    is_opaque: bool = False  # whether compiled code holds data that can change
+
+
 @cache
-def _layout(cls: type) -> tuple[Any, bool, bool]:
-    """Return a class's kind of container, if any, whether its attributes are data, and whether a package has it."""
+def _layout(cls: type) -> _Layout:
     if cls is DiskDict:
-        return DiskDict, False, False
-    numpy = sys.modules.get("numpy")
-    kinds = *_BASIC_CONTAINERS, tuple, bytearray, array, *([numpy.ndarray] if numpy else [])
+        return _Layout(DiskDict)
+    arrays = [getattr(sys.modules.get(module), name, None) for module, name in _ARRAY_CLASSES]
+    kinds = *_BASIC_CONTAINERS, tuple, bytearray, array, *filter(None, arrays)
     kind = next((kind for kind in kinds if issubclass(cls, kind)), None)
     if cls in _STANDARD_CONTAINERS or issubclass(cls, (type, Enum, types.ModuleType)):
-        return kind, False, False
+        return _Layout(kind)
     module = str(cls.__module__)
-    is_data = module.partition(".")[0] not in _INFRASTRUCTURE or module.startswith("rayraft.machine.keyvalue")
-    return kind, is_data, is_package_class(cls) and not module.startswith(("sortedcontainers.", "rayraft."))
+    if module.partition(".")[0] in _INFRASTRUCTURE and not module.startswith("rayraft.machine.keyvalue"):
+        return _Layout(kind)
+    is_of_package = is_package_class(cls) and not module.startswith(("sortedcontainers.", "rayraft."))
+    is_compiled = (
+        kind is None and isinstance(cls.__new__, types.BuiltinFunctionType) and cls.__new__ is not object.__new__
+    )
+    is_value = cls.__hash__ not in (None, object.__hash__)  # a package hashes only immutable objects by value
+    return _Layout(kind, True, is_of_package, is_of_package and is_compiled and not is_value)
 
 
 @cache
@@ -173,68 +241,80 @@ class _Fields(Image):
     """The attributes of an object. No method of its class runs, since some nodes would then differ."""
 
     def __init__(self, obj: Any) -> None:
+        cls: type = type(obj)
         self._object = obj
+        self._slots = _slots_of(cls)
         try:
             self._dict = object.__getattribute__(obj, "__dict__")
         except (AttributeError, TypeError):
             self._dict = {}
-        self.attributes = dict(self._dict)
-        self.slots = self._read_slots()
+        self.fields = self._read()
 
-    def _read_slots(self) -> dict[Any, Any]:
-        values = {}
-        for slot in _slots_of(own_type(self._object)):
-            with suppress(AttributeError):
-                values[slot] = slot.__get__(self._object)
-        return values
+    def _read(self) -> dict[Any, Any]:
+        """Return the values by name, or by descriptor for slots."""
+        fields = dict(self._dict)
+        for slot in self._slots:
+            try:  # noqa: SIM105 - `suppress` would take most of the time
+                fields[slot] = slot.__get__(self._object)
+            except AttributeError:
+                pass
+        return fields
 
     def restore(self) -> None:
+        fields = dict(self.fields)
+        for slot in self._slots:
+            with suppress(AttributeError):  # it was not set, and still is not
+                if slot in fields:
+                    slot.__set__(self._object, fields.pop(slot))
+                else:
+                    slot.__delete__(self._object)
         self._dict.clear()
-        self._dict.update(self.attributes)
-        for slot in self._read_slots().keys() - self.slots.keys():
-            slot.__delete__(self._object)
-        for slot, value in self.slots.items():
-            slot.__set__(self._object, value)
+        self._dict.update(fields)
 
     def has_changed(self) -> bool:
         """A new attribute does not count, because a read can fill a cached property."""
-        now = self._dict | self._read_slots()
-        return not all(is_same(old, now.get(name, MISSING)) for name, old in (self.attributes | self.slots).items())
+        now = self._read()
+        return not all(is_same(old, now.get(name, MISSING)) for name, old in self.fields.items())
 
 
 class _Content(Image):
-    """The items of a small container. It bypasses the methods of a subclass, whose fields are saved too."""
+    """The items of a container. It bypasses the methods of a subclass, whose fields are saved too."""
 
     def __init__(self, container: Any, kind: Any) -> None:
         self._container = container
         self._kind = kind
-        self._keys, self.values = self._read()
+        self._items = self._read()
 
-    def _read(self) -> tuple[list[Any], list[Any]]:
-        items = list(self._kind.__iter__(self._container))
+    def _read(self) -> Any:
+        """Return a dict for any mapping, and a list for anything else."""
+        container, kind = self._container, self._kind
+        if type(container) is dict or type(container) is list:
+            return container.copy()
+        return dict(kind.items(container)) if issubclass(kind, dict) else list(kind.__iter__(container))
+
+    def values(self) -> Collection[Any]:
         if self._kind is set:
-            return items, []
-        if self._kind in (list, deque):
-            return [], items
-        return items, [dict.__getitem__(self._container, key) for key in items]
+            return ()
+        values: Collection[Any] = self._items.values() if type(self._items) is dict else self._items
+        return values
 
     def restore(self) -> None:
         if not self.has_changed():
             return
         self._kind.clear(self._container)
         if self._kind is set:
-            set.update(self._container, self._keys)
-        elif self._kind in (list, deque):
-            self._kind.extend(self._container, self.values)
+            set.update(self._container, self._items)
+        elif type(self._items) is list:
+            self._kind.extend(self._container, self._items)
         else:
-            for key, value in zip(self._keys, self.values, strict=True):
+            for key, value in self._items.items():
                 self._kind.__setitem__(self._container, key, value)
 
     def has_changed(self) -> bool:
-        keys, values = self._read()
+        old, new = self._items, self._read()
         if self._kind is set:
-            return set(keys) != set(self._keys)
-        return not (_are_same(self._keys, keys) and _are_same(self.values, values))
+            return set(old) != set(new)
+        return not _are_same(old, new) or (type(old) is dict and not _are_same(old.values(), new.values()))
 
 
 class _Array(Image):
@@ -255,25 +335,44 @@ class _Array(Image):
         return bytes(self._array) != bytes(self._copy)
 
 
+class _Tensor(Image):
+    """A tensor of PyTorch."""
+
+    def __init__(self, tensor: Any) -> None:
+        self._tensor = tensor
+        self._copy = tensor.detach().clone()
+
+    def restore(self) -> None:
+        if self.has_changed():
+            self._tensor.data.resize_as_(self._copy).copy_(self._copy)
+
+    def has_changed(self) -> bool:
+        old, new = (each.detach().to_dense().nan_to_num() for each in (self._copy, self._tensor))
+        return not old.equal(new)
+
+
 class KeyChanges(Listener, Image):
     """The changed items of a large dict or set. A deleted key is restored at the end of a dict's order."""
 
-    def __init__(self, container: Any, log: UndoLog, foreign: Any = None) -> None:
+    def __init__(self, container: Any, log: UndoLog, origin: Origin = ANYWHERE) -> None:
         self._container = container
         self._log = log
-        self._foreign = foreign
+        self._origin = origin
         self._old_values: dict[Any, Any] = {}
 
     def on_change(self, key: Any, old: Any) -> None:
         self._old_values.setdefault(key, old)
-        self._log.save(old, self._foreign)  # `pop` returns it
+
+    def on_removed_value(self, value: Any) -> None:
+        self._log.save(value, self._origin)
 
     def on_value(self, key: Any, value: Any) -> None:
-        self._log.save(value, self._foreign)
+        self._log.save(value, self._origin)
 
     def restore(self) -> None:
         container = self._container
-        kind, *_ = _layout(own_type(container))
+        cls: type = type(container)
+        kind = _layout(cls).kind
         for key, old in self._old_values.items():
             if kind is set:
                 (set.discard if old is MISSING else set.add)(container, key)
@@ -289,18 +388,17 @@ class KeyChanges(Listener, Image):
 class SequenceChanges(Listener, Image):
     """The changes to a large list or deque: single steps, up to the first change that needs a copy."""
 
-    def __init__(self, sequence: Any, kind: Any, log: UndoLog, foreign: Any) -> None:
+    def __init__(self, sequence: Any, kind: Any, log: UndoLog, origin: Origin) -> None:
         self._sequence = sequence
         self._kind = kind
         self._log = log
-        self._foreign = foreign
+        self._origin = origin
         self._inverses: list[Callable[[], object]] = []
         self._copy: _Content | None = None
-        self._has_saved_values = False
-        if type(sequence) not in _STANDARD_CONTAINERS or (kind is list and len(sequence) <= MAX_HEAP_ITEMS):
+        if type(sequence) not in _STANDARD_CONTAINERS:  # the inverses would run its own methods
             self.on_rewrite()
 
-    def on_resize(self, inverse: Callable[[], object]) -> None:
+    def on_step(self, inverse: Callable[[], object]) -> None:
         if self._copy is None:
             self._inverses.append(inverse)
 
@@ -309,14 +407,7 @@ class SequenceChanges(Listener, Image):
             self._copy = _Content(self._sequence, self._kind)
 
     def on_value(self, key: Any, value: Any) -> None:
-        self._log.save(value, self._foreign)
-
-    def on_iteration(self) -> None:
-        if not self._has_saved_values:
-            self._has_saved_values = True
-            for value in self._kind.__iter__(self._sequence):
-                if type(value) not in SCALAR_TYPES:
-                    self._log.save(value, self._foreign)
+        self._log.save(value, self._origin)
 
     def restore(self) -> None:
         if self._copy is not None:
