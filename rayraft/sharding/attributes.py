@@ -106,6 +106,13 @@ def _way_back(source: int, table: Table) -> str:
 def _unnamed(surveys: Sequence[AttributeSurvey], *, is_shrinking: bool) -> str:
     """Return the refusal for the changed attributes that the hooks do not name. The merge hook names those it uses."""
     serving = [each for each in surveys if each.has_keys]
+    if variables := sorted({name for each in serving for name in each.changed_globals}):
+        return (
+            f"commands have changed the global or class variable {', '.join(variables)}, which a reshard cannot "
+            "move. Nothing was lost. Upgrade to a class that uses an attribute instead. To keep the current value, "
+            "give that class a command with merge=list that copies the variable into the attribute and then resets it "
+            "to its first value. Call that command once, and reshard again"
+        )
     names = {name for each in serving for name in each.unknown if not (is_shrinking and name in each.merged)}
     return surveys[0].refusal(_drafts(names, serving)) if names else ""
 

@@ -20,7 +20,7 @@ from rayraft.machine.sharding.attributes.copies import (
     value_digest,
 )
 from rayraft.machine.sharding.attributes.hidden import digest_of_changes, hidden_attributes
-from rayraft.machine.sharding.attributes.initial import InitialValues, class_values, scratch_work
+from rayraft.machine.sharding.attributes.initial import InitialValues, class_values, global_digests, scratch_work
 from rayraft.machine.sharding.moves.partitions import containers_of
 
 SPLIT_HOOK: Final = "__rayraft_split__"  # returns the values of attributes for a new shard
@@ -85,6 +85,11 @@ class AttributeChanges:
             for name in names
             if name in self.converted or not self._is_initial(name, self._digest(self.values[name]))
         ]
+
+    def changed_globals(self) -> list[str]:
+        """Return the globals that commands have changed. A new shard gets only what the constructor does to them."""
+        digests = global_digests(self._instance)
+        return [key[1] for key, digest in digests.items() if digest != self.initial.global_digests.get(key)]
 
     def settings(self) -> list[str]:
         """Return the changed attributes for which the split hook gives the current value."""

@@ -58,6 +58,7 @@ class AttributeSurvey(msgspec.Struct):
     by_key: tuple[str, ...] = ()
     has_split_hook: bool = False
     may_share: bool = False  # whether to send `SEARCH_FOR_SHARING`
+    changed_globals: list[str] = []  # which no hook can name
 
     def listed(self, names: Iterable[str]) -> str:
         return ", ".join(f"{self.class_name}.{name}" for name in sorted(names))
@@ -137,6 +138,7 @@ class AttributeCommands:
         survey.merged = changes.merged(survey.unknown)
         survey.drafts = {name: draft_for(self._instance, changes, name) for name in changes.changed}
         survey.may_share = self._inspector.may_share()
+        survey.changed_globals = changes.changed_globals()
 
     def read_seed(self, class_digest: bytes, digests: dict[str, bytes]) -> bytes:
         """Return the class and the state for an empty shard, or b"" if its survey shows that it has them."""

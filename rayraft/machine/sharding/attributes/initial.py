@@ -10,7 +10,9 @@ from typing import Any
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.code.layout import attributes_of
 from rayraft.machine.code.migration import migrate
+from rayraft.machine.code.variables import VariableKey
 from rayraft.machine.disk.rows import current_rows
+from rayraft.machine.hashing.content import content_digest
 from rayraft.machine.instance import Instance
 from rayraft.machine.pickling.recursion import dump_object, dumps
 from rayraft.machine.pickling.unpickling import loads
@@ -40,6 +42,7 @@ class InitialValues:
         with scratch_work(instance):
             replayed = _build(replay)
             is_exact = replayed is not None and instance.version <= 1
+            self.global_digests = global_digests(instance)
             current = None if is_exact else _build(construct)
             in_class = {name: copy.copy(getattr(instance.cls, name)) for name in changed_in_class}
         self.objects = [each for each in (replayed, current) if each is not None]
@@ -52,15 +55,20 @@ def class_values(instance: Instance) -> dict[str, Any]:
     return {name: value for (_, name), value in instance.class_state.changed_attributes().items()}
 
 
+def global_digests(instance: Instance) -> dict[VariableKey, bytes]:
+    """Hash the globals that the constructor or commands have changed."""
+    return {key: content_digest(value) for key, value in instance.global_state.changed_values().items()}
+
+
 @contextmanager
 def scratch_work(instance: Instance) -> Iterator[None]:
-    """Run the class's code on throwaway objects, and undo its effects on class attributes and global generators."""
+    """Run the class's code on throwaway objects, and undo its effects on class attributes, globals and generators."""
     generators = instance.services.generators
     states = generators.saved()
     attributes = instance.class_state.changed_attributes()
     instance.class_state.restore_attributes({})
     try:
-        with APPLY_CONTEXT.during_init(), current_rows(None):
+        with APPLY_CONTEXT.during_init(), current_rows(None), instance.global_state.with_first_values():
             yield
     finally:
         instance.class_state.restore_attributes(attributes)
