@@ -69,7 +69,7 @@ def python(code: str, package: Path, path: Path, *arguments: str) -> subprocess.
     )
 
 
-@pytest.mark.parametrize(("commit", "connects"), [("d27a0d8", "WrongVersion"), ("b13eb54", "1")])
+@pytest.mark.parametrize(("commit", "connects"), [("d27a0d8", "WrongVersion"), (PREVIOUS_RELEASE, "1")])
 def test_connecting_to_an_older_release_works_or_raises_wrong_version(
     commit: str, connects: str, tmp_path: Path
 ) -> None:

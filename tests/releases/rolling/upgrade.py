@@ -180,12 +180,10 @@ def restart():
 
 def resume():
     """Let a worker of this version finish the run that a worker of the release has suspended."""
+    from rayraft.ray.workflows.actors import live_workers
 
-    def workers():
-        actors = ray.util.list_named_actors(all_namespaces=True)
-        return [actor for actor in actors if actor["name"].startswith(f"{WorkflowLoad.name}:worker")]
-
-    until(lambda: not workers(), "the exit of the idle workers")
+    # The dispatcher of the release stays while a run is suspended, and creates the next workers.
+    until(lambda: not live_workers(WorkflowLoad.name), "the exit of the idle workers")
     orders = rayraft.connect(StoreLoad.name).get("orders")
     run = rayraft.Flow(rayraft.connect(WorkflowLoad.name), "suspended")
     run.send("late")
