@@ -230,6 +230,9 @@ def scenario_in_session(**config: Any) -> Iterator[Scenario]:
 # --- a group on a bad network -----------------------------------------------------------------------------------------
 
 
+_ONE_MACHINE_AT_A_TIME = threading.Lock()  # the machines in one process share the context of the running call
+
+
 class FlakyGroup:
     """A real machine with its admission, a leader that moves, and a network that loses, repeats and reorders."""
 
@@ -318,7 +321,9 @@ class FlakyGroup:
             done(reply(Status.BUSY))
         else:
             for admitted in self.admission.admit(request, lambda answer: self._answer(done, answer)):
-                for key, answer in self.log.commit(admitted):
+                with _ONE_MACHINE_AT_A_TIME:
+                    replies = self.log.commit(admitted)
+                for key, answer in replies:
                     self.admission.deliver_reply(key, answer)
 
     def _answer(self, done: ReplyCallback, answer: bytes) -> None:
@@ -332,7 +337,8 @@ class FlakyGroup:
             done(not_leader_reply(self.leader, self.term))
         else:
             try:
-                answer = reply(Status.OK, self.log.machine.machine.query(query_packet(queries)))
+                with _ONE_MACHINE_AT_A_TIME:
+                    answer = reply(Status.OK, self.log.machine.machine.query(query_packet(queries)))
             except Elsewhere:
                 answer = reply(Status.WRONG_SHARD)
             self._answer(done, answer)
