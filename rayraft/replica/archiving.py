@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable
 from functools import lru_cache, partial
 from math import inf
+from typing import NamedTuple
 
 from rayraft.archive.upload.source import ArchiveStatus, LogPosition, UploadProgress
 from rayraft.errors import ArchiveFenced, ArchiveUnavailable, BadConfiguration
@@ -42,10 +43,21 @@ RECOVERED_MESSAGE = (
 )
 
 
+class _HeldReply(NamedTuple):
+    commit: int
+    snapshot_index: int  # that the archive's snapshot must reach
+    answer: ReplyCallback
+    data: bytes
+
+    def is_covered_by(self, progress: UploadProgress) -> bool:
+        return self.commit <= progress.verified_index and self.snapshot_index <= progress.snapshot_index
+
+
 class Archiving:
     """The `LogSource` of a node. Everything runs on the node thread, and nothing here touches the store.
 
-    1. A held reply is sent only once the archive verifiably has every entry that was committed when it was produced.
+    1. A held reply is sent only once the archive verifiably has every entry that was committed when it was produced,
+       and a snapshot after the last nondeterministic command, which a restore could not replay.
     2. Every held reply is eventually sent or replaced by a rejection.
     3. Only a group with the ``cluster_id`` in its attachment uploads anything, and only until it is fenced.
     4. A resumed group uploads nothing, and is not fenced, until `start` has confirmed or changed its archive.
@@ -78,7 +90,7 @@ class Archiving:
         self._planned_snapshots, self._wanted_snapshot_index = planned_snapshots, 0
         planned_snapshots.on_goal_reached = lambda: self.wake_writer()  # it is replaced later
         self._release_callbacks: list[ReplyCallback] = []
-        self._held_replies: deque[tuple[int, ReplyCallback, bytes]] = deque()
+        self._held_replies: deque[_HeldReply] = deque()
         self._progress = UploadProgress("", 0, 0, 0.0, (), is_released=False)
         self._caught_up_at = inf  # by ``clock``: when the archive was last known to have every entry
         self._error = self._cleanup_error = ""
@@ -110,7 +122,7 @@ class Archiving:
         self.wake_writer()
 
     def reject_all(self, data: bytes) -> None:
-        answers = [*(answer for _, answer, _ in self._held_replies), *self._release_callbacks]
+        answers = [*(held.answer for held in self._held_replies), *self._release_callbacks]
         self._held_replies, self._release_callbacks = deque(), []
         for answer in answers:
             answer(data)
@@ -156,15 +168,21 @@ class Archiving:
 
     def _on_reply(self, answer: ReplyCallback, data: bytes) -> None:
         raft = self._raft
-        if data[0] not in _RESULT_STATUSES or raft.log.commit <= self._progress.verified_index:
+        held = _HeldReply(raft.log.commit, self._recorded_salt_index(), answer, data)
+        if data[0] not in _RESULT_STATUSES or held.is_covered_by(self._progress):
             answer(data)
         elif not raft.is_leader:
             answer(not_leader_reply(raft.leader, raft.term))
         elif (refusal := self._refusal()) is not None:
             answer(refusal)
         else:
-            self._held_replies.append((raft.log.commit, answer, data))
+            self._held_replies.append(held)
             self.wake_writer()
+
+    def _recorded_salt_index(self) -> int:
+        """Return the index of the last nondeterministic command, or of this node's snapshot if that is older."""
+        salted_at = self._machine.observer.results.salted_at
+        return salted_at and min(salted_at, self._store.snapshot().index)
 
     def release(self, answer: ReplyCallback) -> None:
         """Stop accepting commands, and reply once the archive is complete and free for another cluster."""
@@ -255,7 +273,7 @@ class Archiving:
             last_token=self._machine.services.last_token,
             is_awaited=bool(self._held_replies),
             is_final=self.is_draining and last == raft.log.last,
-            wanted_snapshot_index=max(self._wanted_snapshot_index, snapshot_goal),
+            wanted_snapshot_index=max(self._wanted_snapshot_index, snapshot_goal, self._recorded_salt_index()),
         )
 
     def entries(self, low: int, high: int, max_bytes: int) -> list[Entry]:
@@ -279,9 +297,9 @@ class Archiving:
             return
         self._progress, self._error = progress, progress.error
         self._caught_up_at = self._clock() - max(0.0, self._wall_clock() - progress.time)  # this clock may be behind
-        while self._held_replies and self._held_replies[0][0] <= progress.verified_index:
-            _, answer, data = self._held_replies.popleft()
-            answer(data)
+        while self._held_replies and self._held_replies[0].is_covered_by(progress):
+            held = self._held_replies.popleft()
+            held.answer(held.data)
         while progress.is_released and self._release_callbacks and progress.verified_index == self._raft.log.last:
             self._release_callbacks.pop()(reply(Status.OK))
         # The entry that records the progress must not make the next one due.
@@ -313,7 +331,7 @@ class Archiving:
 
     def check(self) -> None:
         assert self._raft.is_leader or not self._held_replies, "2: only a leader holds replies"
-        assert all(index > self._progress.verified_index for index, _, _ in self._held_replies), (
+        assert not any(held.is_covered_by(self._progress) for held in self._held_replies), (
             "2: an archived reply is held"
         )
 

@@ -490,7 +490,7 @@ class Replica:
         With a ``link``, a large chunk of a reply is `rayraft.util.buffers.Unjoined`.
         """
         if self._queries.has_user_class and self.agreement is not None:
-            answer = self.agreement.gate(answer)
+            answer = self.agreement.gate_query(queries, answer)
         if is_chunk_request(queries):  # for the next part of an earlier query's large reply
             self.query_runner.fetch(queries, answer, is_over_link=link is not None)
         elif self._read_handler.can_serve_now(queries, max(self._turn_clock.turn_start, self.clock())):

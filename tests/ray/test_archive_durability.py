@@ -77,6 +77,27 @@ def test_commands_with_archive_durability_survive_losing_all_disks(start_archive
     assert len(traces) == 1
 
 
+class Slots:
+    def __init__(self) -> None:
+        self.free = {f"slot-{number}" for number in range(100)}
+
+    @rayraft.command
+    def take(self) -> str:
+        return self.free.pop()
+
+    @rayraft.query
+    def remaining(self) -> set[str]:
+        return self.free
+
+
+def test_results_that_no_replay_reproduces_survive_losing_all_disks(start_archived: Start) -> None:
+    slots = start_archived(Slots, "slots").options(durability="archive")
+    taken = {slots.take() for _ in range(3)}
+    destroy("slots")
+    slots.close()
+    assert start_archived(Slots, "slots").remaining() == Slots().free - taken
+
+
 def test_jobs_and_workflow_steps_are_not_repeated_after_a_restore(start_archived: Start, tmp_path: Path) -> None:
     effects, gate = tmp_path / "effects", tmp_path / "gate"
 

@@ -20,7 +20,7 @@ from rayraft.replica import Replica
 from rayraft.storage.crash_marker import CrashMarker, CrashRecord
 from tests.replica.support import Caller, Group, ask, is_transfer, result_of, status_of
 
-OUTSIDE = {"value": "first"}  # stands for a file that commands read
+OUTSIDE: dict[str, Any] = {"value": "first"}  # stands for a file that commands read
 
 
 @dataclass
@@ -62,7 +62,7 @@ class Desk:
         return sum(work.pop() for _ in range(3))
 
     @rayraft.command
-    def read(self) -> str:
+    def read(self) -> Any:
         self.items.append(OUTSIDE["value"])
         return OUTSIDE["value"]
 
@@ -189,6 +189,18 @@ def test_command_retry_and_queries_wait_for_a_second_replica() -> None:
     assert result_of(command) == result_of(retry) == 1
     assert result_of(query)[0] == result_of(follower_query)[0] == [0]
     assert group.snapshot_count == 0
+
+
+def test_stale_read_needs_no_agreement() -> None:
+    group = Agreeing()
+    follower = group.followers()[0]
+    group.lose = is_about_results
+    group.caller.submit(group.elect(), "add")
+    group.until(lambda: object_of(follower).items)
+    group.cut = {follower.raft.id}
+    answers = ask(follower, "state", reads=Consistency.STALE, max_age=60.0)
+    group.until(lambda: answers)
+    assert result_of(answers)[0] == [0]
 
 
 @pytest.mark.parametrize(
@@ -343,6 +355,16 @@ def test_replay_that_lists_the_same_items_in_another_order_is_not_refused() -> N
     OUTSIDE["value"] = "frits"
     group.restart_all()
     assert group.call("add") == 1
+
+
+def test_replay_that_swaps_the_bytes_of_a_number_is_refused() -> None:
+    group = Agreeing(voters=(1,))
+    OUTSIDE["value"] = 0x0102
+    group.call("read")
+    OUTSIDE["value"] = 0x0201
+    group.restart_all()
+    group.until(lambda: refusals(group))
+    assert "Desk.read returns other results" in refusals(group)[0]
 
 
 def test_group_with_a_witness_answers_while_a_full_node_is_down() -> None:

@@ -34,7 +34,7 @@ class LogPosition(NamedTuple):
     snapshot_has_files: bool = False
     shard_count: int = 0  # see `RecordHeader`
     is_halted: bool = False  # then it does not know the log time, and ``clock_offset`` is an estimate
-    wanted_snapshot_index: int = 0  # for a planned stop or changed packages, the least index of the archive's snapshot
+    wanted_snapshot_index: int = 0  # the least index of the archive's snapshot, if a replay may not be possible
 
 
 class UploadProgress(NamedTuple):

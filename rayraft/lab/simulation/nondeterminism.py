@@ -228,8 +228,8 @@ class ResultSimulation:
     # --- what callers hear --------------------------------------------------------------------------------------------
 
     def ask(self, node: _Node, count: int) -> None:
-        consistency = self.rng.choice((Consistency.LINEARIZABLE, Consistency.FOLLOWER, Consistency.STALE))
-        queries = encode_queries(pack_calls([encode_call("last", (count,), {})]), consistency, max_age=10.0)
+        consistency = self.rng.choice((Consistency.LINEARIZABLE, Consistency.FOLLOWER))
+        queries = encode_queries(pack_calls([encode_call("last", (count,), {})]), consistency)
         node.run(lambda replica: replica.query(queries, self._on_query_reply))
 
     def _on_query_reply(self, data: bytes) -> None:

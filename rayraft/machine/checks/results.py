@@ -21,6 +21,7 @@ MAX_ITEMS_HASHED_SEPARATELY = 1000
 _RAISED = b"raised"  # stands for any exception, whose message may hold an address
 _NOT_HASHABLE = b"not hashable"
 _BYTE_SUM_MASK = 0xFFFF  # the low half of an Adler-32 checksum is the sum of the bytes
+_TYPES_WITHOUT_ITEMS = frozenset({type(None), bool, int, float})
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -92,8 +93,9 @@ class ResultChain:
             except (OverflowError, UnicodeEncodeError, TypeError, msgspec.EncodeError):
                 data = digest_of(result)
         self._exact = zlib.crc32(data, self._exact)
-        byte_sum = zlib.adler32(data) & _BYTE_SUM_MASK
-        self._unordered = zlib.crc32(b"%d" % byte_sum, self._unordered)
+        if kind not in _TYPES_WITHOUT_ITEMS:
+            data = b"%d" % (zlib.adler32(data) & _BYTE_SUM_MASK)
+        self._unordered = zlib.crc32(data, self._unordered)
         self.entry_commands.add(command)
 
     def end_entry(self, index: int) -> None:

@@ -15,7 +15,8 @@ from collections.abc import Callable
 from functools import partial
 
 from rayraft.machine.protocol import StateMachine
-from rayraft.machine.wire.requests import Status, not_leader_reply, reply
+from rayraft.machine.wire.chunks import is_chunk_request
+from rayraft.machine.wire.requests import Consistency, Status, consistency_of, not_leader_reply, reply
 from rayraft.raft.leader import LeaderRole
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
@@ -46,7 +47,7 @@ _STATUSES_WITHOUT_STATE = frozenset({Status.NOT_LEADER, Status.BUSY, Status.FAIL
 
 
 class ResultAgreement:
-    """Stands between a node and its callers, for commands, queries and polls alike.
+    """Stands between a node and its callers, for commands, polls and all queries but stale reads.
 
     1. A reply leaves only once the results of all commands that this node had applied when it made the reply are
        agreed. Held replies leave in order.
@@ -103,6 +104,12 @@ class ResultAgreement:
     def gate(self, answer: ReplyCallback) -> ReplyCallback:
         """Return a callback that passes a reply on to ``answer`` as soon as invariant 1 allows."""
         return partial(self._pass_or_hold, answer)
+
+    def gate_query(self, queries: bytes, answer: ReplyCallback) -> ReplyCallback:
+        """Like `gate`, except for a stale read, which must work without a majority, and for the rest of a reply."""
+        if consistency_of(queries) == Consistency.STALE or is_chunk_request(queries):
+            return answer
+        return self.gate(answer)
 
     def _pass_or_hold(self, answer: ReplyCallback, data: bytes) -> None:
         index = self._chain.latest.entry

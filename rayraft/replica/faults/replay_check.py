@@ -95,11 +95,10 @@ class ReplayCheck:
     def archive_goal(self, base_term: int) -> int:
         """Return the ``snapshot_goal`` for an archive whose snapshot is from ``base_term``.
 
-        A loaded snapshot does not tell whether the versions changed before it, so any change of leader counts. Nor can
-        a restore replay a nondeterministic command.
+        A loaded snapshot does not tell whether the versions changed before it, so any change of leader counts.
         """
         index, term = self._restored
-        return max(self.snapshot_goal, index if base_term < term else 0, self._machine.observer.results.salted_at)
+        return max(self.snapshot_goal, index if base_term < term else 0)
 
     def on_state_replaced(self) -> None:
         """Forget the stored outcomes, because they may come from an incorrect state."""
