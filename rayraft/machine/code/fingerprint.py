@@ -6,6 +6,7 @@ import ast
 import dis
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import cache, cached_property
+from itertools import islice
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple, TypeAlias
 
@@ -25,6 +26,7 @@ from rayraft.machine.user_class import without_ray_remote
 
 PartHashes: TypeAlias = tuple[str, str]  # (hash of a function or value, hash of the source that defines the value)
 MAX_HASHED_ITEMS = 10_000  # a larger value is compared by its source, if available
+_HELD_BY = " held by "  # separates the name of a part from the class or function in a value that leads to it
 _IMPLICIT_ATTRIBUTES = {"__dict__", "__doc__", "__firstlineno__", "__module__", "__qualname__", "__static_attributes__"}
 
 
@@ -90,15 +92,23 @@ def fingerprint_class(cls: type, modules: Iterable[str], sources: Mapping[str, S
     own = frozenset({*modules, *sources})
     walk = _ClassFingerprinter(cls.__module__, {MAIN_MODULE, cls.__module__, *own}, sources)
     walk.add_class(cls)
-    return Code(own, walk.parts)
+    return Code(own, walk.parts | walk.parts_of_held_code())
 
 
 def edited_parts(old: Mapping[str, PartHashes], new: Mapping[str, PartHashes]) -> list[str]:
     """Return the names of the methods, functions and values that differ between two class fingerprints.
 
-    Values defined by the same source count as equal.
+    Values defined by the same source count as equal. Code that a value holds counts only if both have it, because
+    commands may have changed the value.
     """
-    return [name for name in sorted({*old, *new}) if not _part_hashes_match(old.get(name), new.get(name))]
+    held = {_holder_of(name) for name in old} & {_holder_of(name) for name in new}
+    compared = [name for name in {*old, *new} if _HELD_BY not in name or _holder_of(name) in held]
+    edited = [name for name in compared if not _part_hashes_match(old.get(name), new.get(name))]
+    return sorted({name.partition(_HELD_BY)[0] for name in edited})
+
+
+def _holder_of(part: str) -> str:
+    return part.partition(_HELD_BY)[2]
 
 
 def _part_hashes_match(old: PartHashes | None, new: PartHashes | None) -> bool:
@@ -115,7 +125,35 @@ class _ClassFingerprinter:
         self._source_hashes = cache(lambda module: _SourceHashes(sources[module]))
         # IDs of functions reachable only from other functions, such as decorated ones.
         self._wrapped_function_ids: set[int] = set()
+        self._held_code: dict[str, Any] = {}  # by name: the classes and functions in values
         self.parts: dict[str, PartHashes] = {}
+
+    def parts_of_held_code(self) -> dict[str, PartHashes]:
+        """Return the further parts that the recorded values lead to, as ``POLICY = Policy()`` leads to its class."""
+        parts = {}
+        seen = set(self.parts)
+        pending = [*self._held_code.items()]
+        for name, code in pending:  # grows during iteration
+            if name in seen:
+                continue
+            seen.add(name)
+            walk = _ClassFingerprinter(self._class_module, self._user_modules, self._sources)
+            if isinstance(code, type):
+                walk.add_class(code)
+            else:
+                walk._add_functions(name, code)
+            parts |= {f"{part}{_HELD_BY}{name}": walk.parts[part] for part in walk.parts.keys() - self.parts.keys()}
+            pending += walk._held_code.items()
+        return parts
+
+    def _note_held_code(self, variable: str, value: Any) -> None:
+        """Note the class of a value, or the classes and functions in a table."""
+        items = value.values() if type(value) is dict else value if type(value) in (list, tuple) else [value]
+        for position, item in enumerate([*islice(items, MAX_HASHED_ITEMS)]):
+            code = item if issubclass(type(item), (type, FunctionType)) else type(item)
+            if self._is_user_code(code):
+                name = self._value_name(code)
+                self._held_code.setdefault(f"{variable}[{position}]" if "<" in name else name, code)
 
     def _is_user_code(self, value: Any) -> bool:
         return isinstance(value, (type, FunctionType)) and value.__module__ in self._user_modules
@@ -194,6 +232,8 @@ class _ClassFingerprinter:
             return self._record_functions(value, functions, is_inner)
         if self._is_user_code(value):
             self.add_class(value)
+        elif self._is_user_code(type(value)):  # a callable object, or one in a closure
+            self._held_code.setdefault(self._value_name(type(value)), type(value))
         return self._value_name(value)
 
     def _record_module(self, module: ModuleType, referrer: FunctionType) -> Any:
@@ -215,6 +255,7 @@ class _ClassFingerprinter:
         return name
 
     def _value_hashes(self, module: str, name: str, value: Any) -> PartHashes:
+        self._note_held_code(self._qualified_name(module, name.rpartition(".")[2]), value)
         text = self._source_hashes(module).values.get(name, "") if module in self._sources else ""
         many = (
             text and hasattr(value, "__len__") and not isinstance(value, (str, bytes)) and len(value) > MAX_HASHED_ITEMS

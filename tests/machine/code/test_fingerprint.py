@@ -230,3 +230,50 @@ def test_fingerprint_covers_a_module_imported_inside_a_function_with_hundreds_of
         fingerprint_class(scope["Sums"], [], {"rates": Source(f"rate = {rate}", "", False)}).parts for rate in (1, 2)
     )
     assert edited_parts(old, new) == ["rates"]
+
+
+HELD = """
+class Policy:
+    def fee(self):
+        return 1
+
+class Rounder:
+    def __call__(self):
+        return 2
+
+class Tier:
+    def rate(self):
+        return 3
+
+def refund():
+    return 4
+
+POLICY, ROUND, SEEN = Policy(), Rounder(), []
+HANDLERS = {"refund": refund, "void": lambda: 5}
+
+class Sums:
+    tiers = [Tier()]
+
+    def add(self, number):
+        return POLICY, ROUND, HANDLERS, SEEN
+"""
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "part"),
+    [
+        ("return 1", "return 0", "Policy.fee"),
+        ("class Policy:", "class Policy:\n    def __eq__(self, other): ...", "Policy.__eq__"),
+        ("return 2", "return 0", "Rounder.__call__"),
+        ("return 3", "return 0", "Tier.rate"),
+        ("return 4", "return 0", "refund"),
+        ("lambda: 5", "lambda: 0", "HANDLERS[1]"),
+    ],
+)
+def test_edit_of_code_that_a_value_holds_is_found(before: str, after: str, part: str) -> None:
+    assert edited_parts(parts(HELD), parts(HELD.replace(before, after))) == [part]
+
+
+def test_code_that_a_command_has_put_into_a_value_is_no_edit() -> None:
+    assert edited_parts(parts(HELD + "class Entry: ...\nSEEN.append(Entry())"), parts(HELD)) == []
+    assert edited_parts(parts(HELD), parts(HELD, "__main__")) == []
