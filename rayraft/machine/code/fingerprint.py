@@ -130,7 +130,7 @@ class _ClassFingerprinter:
 
     def parts_of_held_code(self) -> dict[str, PartHashes]:
         """Return the further parts that the recorded values lead to, as ``POLICY = Policy()`` leads to its class."""
-        parts = {}
+        parts: dict[str, PartHashes] = {}
         seen = set(self.parts)
         pending = [*self._held_code.items()]
         for name, code in pending:  # grows during iteration

@@ -24,7 +24,7 @@ from rayraft.ray.process import node_disk
 from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeSpec, NodeState
 from rayraft.ray.startup.initial_class import CLASS_FILE, INITIAL_CLASS_FILE
-from rayraft.replica import ReplicaConfig
+from rayraft.replica import Replica, ReplicaConfig
 from rayraft.storage.guards.identity import read_identity, rewrite_identity
 from tests.support import until
 
@@ -151,6 +151,13 @@ def test_log_is_replayed_with_the_code_that_wrote_it(start: Start) -> None:
     assert node.differs_from(tally(MORE)) == []
 
 
+@pytest.fixture
+def unrecorded_results(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Log no results, as older releases did. Otherwise a replay with other code would stop before it shows any."""
+    monkeypatch.setattr(Replica, "enable_agreement", lambda replica, salt: None)
+
+
+@pytest.mark.usefixtures("unrecorded_results")
 def test_planted_bug_that_does_not_store_the_class_is_caught(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node_disk, "founding_machine", lambda directory: None)
     monkeypatch.setattr(node_disk, "store_initial_class", lambda directory, machine: machine)
@@ -168,6 +175,7 @@ def as_stored_by_an_older_release(directory: Path) -> None:
     rewrite_identity(directory, msgspec.structs.replace(identity, founding=founding))
 
 
+@pytest.mark.usefixtures("unrecorded_results")
 def test_node_from_an_older_release_saves_its_class_only_when_given_the_original_code(
     start: Start, tmp_path: Path
 ) -> None:
