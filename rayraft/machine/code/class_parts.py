@@ -11,7 +11,7 @@ constructor only the code counts. Iterators, random generators and handles count
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from enum import Enum
 from functools import lru_cache
@@ -21,21 +21,19 @@ from typing import Any, NamedTuple
 from rayraft.machine.code.fingerprint import bytecode_fingerprint
 from rayraft.machine.code.functions import (
     CONSTRUCTORS,
-    assigned_attributes,
     closure_values,
-    mentioned_names,
     underlying_functions,
     used_globals,
 )
 from rayraft.machine.code.layout import fields_with_own_value
-from rayraft.machine.code.modules import MAIN_MODULE, PACKAGES_OF_HANDLES
+from rayraft.machine.code.modules import MAIN_MODULE
+from rayraft.machine.code.varying_values import instance_counters, varies_without_edits
 from rayraft.machine.hashing.content import content_digest
 from rayraft.machine.hashing.digest import digest_of
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.arguments import PLAIN_TYPES, is_flat_container
 from rayraft.machine.pickling.by_value import pickle_with_visitor
 from rayraft.machine.pickling.fidelity.constants import is_compared_by_identity, is_sentinel
-from rayraft.machine.pickling.random_generators import is_random_generator
 
 # Holds the definition of a class that a group has stored. `isinstance` with a Protocol ignores names with this prefix.
 DEFINITION_ATTRIBUTE = "_abc_rayraft_definition_"
@@ -72,7 +70,7 @@ class ClassParts:
         self._parts: dict[str, list[Any]] = {}
         self._functions: dict[int, FunctionType] = {}  # those that were added, by ID
         self._add_layout(cls, attributes)
-        omitted = fields_with_own_value(attributes) | _counters(attributes) | _IMPLICIT_ATTRIBUTES
+        omitted = fields_with_own_value(attributes) | instance_counters(attributes) | _IMPLICIT_ATTRIBUTES
         for name, member in sorted(attributes.items()):
             if name not in omitted:
                 self._add_member(f"{cls.__name__}.{name}", name, member)
@@ -151,7 +149,7 @@ class ClassParts:
             self._record(part, self._describe_function(value))
         elif is_flat_container(value):  # a large table is hashed much faster as text
             self._record(part, _flat_digest(value))
-        elif _varies_without_edits(value):
+        elif varies_without_edits(value):
             self._record(part, (kind.__name__, getattr(value, "__name__", "") if inspect.isroutine(value) else ""))
         else:
             self._add_object(part, value)
@@ -211,13 +209,6 @@ def _flat_digest(container: Any) -> bytes:
         return digest_of(container)
 
 
-def _varies_without_edits(value: Any) -> bool:
-    """Return whether each use or each cluster changes a value, or the object whose method it is."""
-    owner = getattr(value, "__self__", value) if inspect.isroutine(value) else value
-    is_handle = str(type(owner).__module__).partition(".")[0] in PACKAGES_OF_HANDLES
-    return is_handle or issubclass(type(owner), Iterator) or is_random_generator(owner)
-
-
 def _code_in(value: Any) -> list[type | FunctionType]:
     """Return the by-value classes and functions in a value, without looking inside them."""
     items = value if type(value) in (list, tuple, set, frozenset) else (value,)
@@ -244,19 +235,6 @@ def _fields(attributes: Mapping[str, Any]) -> list[Any]:
     for name, field in attributes.get("__pydantic_fields__", {}).items():
         fields.append((name, [pair for pair in field.__repr_args__() if pair[0] not in _OMITTED_PYDANTIC_OPTIONS]))
     return fields
-
-
-def _counters(attributes: Mapping[str, Any]) -> set[str]:
-    """Return the class attributes that a constructor assigns, as in ``Order.count += 1``, and no other method uses."""
-    counters: set[str] = set()
-    for name in CONSTRUCTORS & attributes.keys():
-        for function in underlying_functions(attributes[name]):
-            counters |= assigned_attributes(function.__code__)
-    counters = {name for name in counters & attributes.keys() if type(attributes[name]) is int}
-    for name in attributes.keys() - CONSTRUCTORS if counters else ():
-        for function in underlying_functions(attributes[name]):
-            counters -= mentioned_names(function.__code__)
-    return counters
 
 
 def _qualified_name(cls: type, attributes: Mapping[str, Any]) -> str:

@@ -20,6 +20,7 @@ from rayraft.machine.code.functions import (
     used_globals,
 )
 from rayraft.machine.code.modules import MAIN_MODULE, Source, modules_of_from_import
+from rayraft.machine.code.varying_values import instance_counters, varies_without_edits
 from rayraft.machine.hashing.digest import digest_of
 from rayraft.machine.pickling.arguments import PLAIN_TYPES
 from rayraft.machine.user_class import without_ray_remote
@@ -186,7 +187,10 @@ class _ClassFingerprinter:
             self.add_class(member)
         elif not (key.startswith("_") and key.endswith("_")) and key != "_abc_impl" and not hasattr(member, "__get__"):
             value = getattr(member, "_value_", member)  # for an enum member
-            self.parts[name] = self._value_hashes(cls.__module__, f"{cls.__qualname__}.{key}", value)
+            content, source = self._value_hashes(cls.__module__, f"{cls.__qualname__}.{key}", value)
+            if not source and type(value) is int and key in instance_counters(vars(cls)):
+                source = "a counter"
+            self.parts[name] = content, source
 
     def _add_functions(self, name: str, member: Any) -> None:
         """Add a function's code, and everything that the function uses, to the fingerprint."""
@@ -257,6 +261,8 @@ class _ClassFingerprinter:
     def _value_hashes(self, module: str, name: str, value: Any) -> PartHashes:
         self._note_held_code(self._qualified_name(module, name.rpartition(".")[2]), value)
         text = self._source_hashes(module).values.get(name, "") if module in self._sources else ""
+        if not text and varies_without_edits(value):  # a notebook has no source that would show it to be unedited
+            return _hash(value), type(value).__name__
         many = (
             text and hasattr(value, "__len__") and not isinstance(value, (str, bytes)) and len(value) > MAX_HASHED_ITEMS
         )

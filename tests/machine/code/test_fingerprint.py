@@ -277,3 +277,29 @@ def test_edit_of_code_that_a_value_holds_is_found(before: str, after: str, part:
 def test_code_that_a_command_has_put_into_a_value_is_no_edit() -> None:
     assert edited_parts(parts(HELD + "class Entry: ...\nSEEN.append(Entry())"), parts(HELD)) == []
     assert edited_parts(parts(HELD), parts(HELD, "__main__")) == []
+
+
+def test_cell_with_counters_and_generators_is_unedited_when_it_runs_again() -> None:
+    cell = """
+import itertools, random
+rng, LIMIT = random.Random(), 1
+
+class Item:
+    count, ids = 0, itertools.count()
+
+    def __init__(self):
+        Item.count += 1
+        self.id = next(self.ids)
+
+class Sums:
+    def add(self, number):
+        return Item(), rng.random(), LIMIT
+"""
+
+    def run_cell(text: str) -> dict[str, Any]:
+        scope: dict[str, Any] = {"__name__": "__main__"}
+        exec(text, scope)
+        return fingerprint_class(scope["Sums"], [], {}).parts
+
+    assert edited_parts(run_cell(cell), run_cell(cell + "Item()")) == []
+    assert edited_parts(run_cell(cell), run_cell(cell + "rng, LIMIT = None, 2")) == ["LIMIT", "rng"]
