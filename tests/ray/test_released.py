@@ -69,11 +69,8 @@ def python(code: str, package: Path, path: Path, *arguments: str) -> subprocess.
     )
 
 
-@pytest.mark.parametrize(("commit", "connects"), [("d27a0d8", "WrongVersion"), (PREVIOUS_RELEASE, "1")])
-def test_connecting_to_an_older_release_works_or_raises_wrong_version(
-    commit: str, connects: str, tmp_path: Path
-) -> None:
-    package = released(commit, tmp_path)
+def outcomes_on_machine_with(package: Path, tmp_path: Path) -> dict[str, str]:
+    """Return what each call of `PROGRAM` gives in this version, on a Ray cluster that has ``package``."""
     with python(HOST, package, tmp_path, str(tmp_path / "data")) as host:
         assert host.stdin is not None
         assert host.stdout is not None
@@ -84,10 +81,21 @@ def test_connecting_to_an_older_release_works_or_raises_wrong_version(
         program = python(PROGRAM, new, tmp_path, address, str(tmp_path / "other"))
         told = dict(line.split(" ", 1) for line in program.communicate()[0].splitlines())
         host.stdin.close()
-    assert told["connect"].startswith(connects), told
+    return told
+
+
+def test_earlier_release_raises_wrong_version_but_can_be_shut_down(tmp_path: Path) -> None:
+    package = released("d27a0d8", tmp_path)
+    told = outcomes_on_machine_with(package, tmp_path)
+    assert told["connect"].startswith("WrongVersion"), told
     assert told["start"].startswith("WrongVersion machine "), told
     assert str(package) in told["start"]
-    assert told["shutdown"] == str(connects != "WrongVersion"), told  # whether it took a snapshot
+    assert told["shutdown"] == "False", told  # whether it took a snapshot
+
+
+def test_previous_release_serves_a_program_of_this_version(tmp_path: Path) -> None:
+    told = outcomes_on_machine_with(released(PREVIOUS_RELEASE, tmp_path), tmp_path)
+    assert told == {"connect": "1", "start": "<rayraft handle of 'new'>", "shutdown": "True"}
 
 
 def test_rolling_upgrade_from_the_previous_release_succeeds_under_load(tmp_path: Path) -> None:
