@@ -106,7 +106,11 @@ def test_group_is_scaled_upgraded_and_restarted_under_load(start_group: Start) -
         start_group(Ledger, NAME, nodes=1)
     again = start_group(Ledger, NAME, nodes=1, timeout=60, upgrade=False)
     assert again.seen() == dict.fromkeys(marker.acknowledged, 1)
-    assert f"{NAME} now runs Ledger (class version 3)" in cli("upgrade", NAME, "tests.ray.support:Ledger")
+    refused = CliRunner().invoke(app, ["upgrade", NAME, "tests.ray.support:Ledger"])
+    assert refused.exit_code == 1
+    assert "the stored object has marks" in refused.output
+    assert f"{NAME} now runs Revised (class version 3)" in cli("upgrade", NAME, f"{__name__}:Revised")
+    assert again.seen() == dict.fromkeys(marker.acknowledged, 1)
     assert versions(again) == {3}
     for arguments in (["scale", NAME, "2"], ["upgrade", NAME, "nowhere"]):
         assert CliRunner().invoke(app, arguments).exit_code == 2
