@@ -296,6 +296,78 @@ def test_pop_from_a_set_is_saved_although_all_replicas_agree(voters: tuple[NodeI
     assert sorted(taken + group.state()[2]) == list(range(100))
 
 
+def hold_saves(group: Group, monkeypatch: pytest.MonkeyPatch, *, urgent_too: bool = False) -> list[bool]:
+    """Keep the leader's background saves from ending. Return a list that gets whether each save was urgent."""
+    leader = group.elect()
+    snapshotter = group.snapshotters[leader.raft.id]
+    begin, poll = snapshotter.begin, snapshotter.poll
+    urgencies: list[bool] = []
+
+    def record_and_begin(*args: Any) -> None:
+        urgencies.append(leader.planned_snapshots.is_awaited)
+        begin(*args)
+
+    monkeypatch.setattr(snapshotter, "begin", record_and_begin)
+    monkeypatch.setattr(snapshotter, "poll", lambda: poll() if urgencies[-1] and not urgent_too else None)
+    return urgencies
+
+
+def test_snapshot_that_replies_wait_for_is_urgent_and_replaces_a_background_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    group = Agreeing()
+    urgencies = hold_saves(group, monkeypatch)
+    group.call("add")
+    group.elect().compaction.request_snapshot()
+    group.until(lambda: urgencies)
+    taken = group.call("take")
+    assert urgencies == [False, True]
+    assert not group.elect().planned_snapshots.is_awaited
+    group.restart_all()
+    assert taken not in group.state()[2]
+
+
+def test_later_calls_do_not_replace_a_snapshot_that_replies_wait_for(monkeypatch: pytest.MonkeyPatch) -> None:
+    group = Agreeing()
+    urgencies = hold_saves(group, monkeypatch, urgent_too=True)
+    for _ in range(3):
+        group.caller.submit(group.elect(), "take")
+        group.rest(0.1)
+    assert len(object_of(group.elect()).todo) == 97
+    assert urgencies == [True]
+    assert not any(follower.planned_snapshots.is_awaited for follower in group.followers())
+
+
+def test_leader_does_not_hand_over_before_a_snapshot_that_replies_wait_for(monkeypatch: pytest.MonkeyPatch) -> None:
+    group = Agreeing(snapshot_entries=1)
+    leader = group.elect()
+    monkeypatch.setattr(leader.compaction, "request_snapshot", lambda: None)  # due instead, as after a failed fork
+    monkeypatch.setattr(group.snapshotters[leader.raft.id], "would_pause_long", lambda: bool(leader.agreement.held))
+    assert group.call("take") not in object_of(leader).todo
+    assert leader.raft.is_leader
+
+
+@pytest.mark.parametrize("delivered", range(0, 24, 2))
+@pytest.mark.parametrize("method", ["take", "draw"])
+def test_restart_of_all_nodes_during_a_salted_call_waits_only_for_an_election(method: str, delivered: int) -> None:
+    group = Agreeing()
+    results = [group.call(method)]
+    messages = itertools.count()
+    group.lose = lambda message: next(messages) >= delivered
+    answers = group.caller.submit(group.elect(), method)
+    group.rest(0.1)
+    heard = [result_of(answers)] if answers else []
+    group.lose = lambda message: False
+    group.restart_all()
+    leader = group.elect()
+    retry = group.caller.repeat(leader, group.caller.number)
+    group.rest(leader.raft.config.election_timeout / 2)
+    results.append(result_of(retry))
+    assert heard in ([], results[1:])
+    items, _, todo = group.state()
+    assert items == results if method == "draw" else sorted(results + todo) == list(range(100))
+
+
 @pytest.mark.parametrize("method", ["visit", "receipt", "fail"])
 def test_correct_commands_take_no_snapshot(method: str) -> None:
     group = Agreeing()

@@ -242,6 +242,8 @@ class ResultLeader:
         self._snapshot_index = compaction.recorded_index
         is_needed = self._chain.salted_at > max(self._snapshot_index, compaction.unverified_snapshot_index)
         must_back_off = bool(compaction.last_snapshot_error) and self._raft.now < self._snapshot_retry_at
+        if is_needed:
+            compaction.cancel_background_save()
         if is_needed and not compaction.is_saving_snapshot and not must_back_off:
             self._snapshot_retry_at = self._raft.now + self._raft.config.election_timeout
             compaction.request_snapshot()

@@ -58,11 +58,13 @@ class StateReader:
         """Return whether ``copies`` more copies of the state, plus ``extra`` bytes, fit in memory."""
         return copies * state_bytes() + extra <= headroom()
 
+    def may_go_first(self) -> bool:
+        """Return whether work that started now need not wait for the other children on the machine (invariant 4)."""
+        return self._is_urgent() and self.has_headroom(URGENT_COPIES, URGENT_COPIES * self._extra_bytes())
+
     def start(self, work: Work, pause: Pause | None, *, in_thread: Work | None = None) -> None:
         """Start ``work``, or ``in_thread`` if there is no child. Without ``pause``, only a child may run it."""
-        # A background child waits for the other children on the machine (invariant 4).
-        goes_first = self._is_urgent() and self.has_headroom(URGENT_COPIES, URGENT_COPIES * self._extra_bytes())
-        has_forked = self.try_fork(work, background=not goes_first)
+        has_forked = self.try_fork(work, background=not self.may_go_first())
         if not has_forked and pause is not None:
             self.start_thread(in_thread or work, pause)
 

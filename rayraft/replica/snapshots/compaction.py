@@ -50,6 +50,7 @@ class Compaction:
        being sent or uploaded, because all snapshots are kept until then.
     8. A snapshot is recorded only if it has a leader's results (`StateHealth.matched_results`). One that a leader takes
        to impose its state (`rayraft.replica.agreement.leader`) needs no comparison.
+    9. Replies wait for such a snapshot, so it is urgent (`StateReader`) and replaces a save that is not.
     """
 
     def __init__(
@@ -95,6 +96,7 @@ class Compaction:
         self._pending_snapshot: SnapshotMeta | None = None  # durable, but not recorded until it is verified
         self._results_index = 0  # of the last results in the snapshot that is being saved or pending
         self._salt_index = 0  # likewise, of the last salt
+        self._was_save_awaited = False  # by replies, when the last save began
         self.pinned_snapshot: SnapshotMeta | None = None  # being uploaded, so it and the log after it are kept
         self.has_work = True  # whether `compact_if_due` may have work to do
         self.last_snapshot_error = ""  # why the last snapshot could not be saved or received
@@ -201,6 +203,11 @@ class Compaction:
         return self._pending_snapshot.index if self._pending_snapshot is not None else 0
 
     @property
+    def is_awaited_by_replies(self) -> bool:
+        """Whether this node leads, and holds back its replies until it has recorded a snapshot."""
+        return self._raft.is_leader and self._machine.observer.results.salted_at > self.recorded_index
+
+    @property
     def is_snapshot_in_use(self) -> bool:
         """Whether a snapshot is being sent or uploaded."""
         return self.pinned_snapshot is not None or bool(self._snapshot_sender.transfers_by_follower)
@@ -241,9 +248,10 @@ class Compaction:
         """Transfer leadership before a long pause, once per snapshot. Return whether a transfer is in progress.
 
         Requested snapshots are exempt, because a node may be waiting for the leader's snapshot, and every node may have
-        received the same request.
+        received the same request. So is one that replies wait for, because the next leader would have to take it too.
         """
-        may_transfer = not (self._leadership_transfer_attempted or self._snapshot_requested)
+        is_exempt = self._snapshot_requested or self.is_awaited_by_replies
+        may_transfer = not (self._leadership_transfer_attempted or is_exempt)
         if may_transfer and self._snapshotter.would_pause_long():
             self._leadership_transfer_attempted = True
             self._raft.transfer_to_best_follower()
@@ -255,6 +263,11 @@ class Compaction:
         """Request a snapshot as soon as one can be taken."""
         self._snapshot_requested = self._health.halted is None
         self.has_work = True
+
+    def cancel_background_save(self) -> None:
+        """Stop a save that began before replies waited, since it may be queued behind other nodes (invariant 9)."""
+        if self._snapshotter.busy and not self._was_save_awaited:
+            self._snapshotter.close()
 
     def compact_if_due(self) -> None:
         """Take a snapshot if one is due, and compact the log once it is complete."""
@@ -306,6 +319,7 @@ class Compaction:
         self._pending_snapshot = None  # the new one supersedes it
         self._results_index = self._machine.observer.results.latest.entry
         self._salt_index = self._machine.observer.results.salted_at
+        self._was_save_awaited = self.is_awaited_by_replies
         if not self._machine.is_in_memory:
             self._interval_bytes[index] = self._interval.log_bytes
             self._machine.collect_garbage()

@@ -90,8 +90,8 @@ class PlannedSnapshots:
 
     @property
     def is_awaited(self) -> bool:
-        """Whether an operator is waiting for a snapshot of the group, and so for this node's digest too."""
-        return self._raft.now < self._awaited_until
+        """Whether an operator or a reply is waiting for a snapshot. An operator waits for this node's digest too."""
+        return self._raft.now < self._awaited_until or self._compaction.is_awaited_by_replies
 
     def advance(self, goal: int, index_to_verify: int) -> SnapshotProgress:
         """Work toward a recorded snapshot at ``goal`` or later, if it is not 0. Call this until it succeeds or fails.

@@ -143,6 +143,7 @@ class ForkSnapshotter:
         """``store`` replaces the usual one for this snapshot."""
         self._store = target = store or self._default_store
         self._meta, self._cancelled = meta, (cancelled := threading.Event())
+        goes_first = self._reader.may_go_first()
 
         def in_child() -> bytes:
             check = None if trial is None else partial(load_in_child, trial, time.monotonic())
@@ -153,7 +154,7 @@ class ForkSnapshotter:
             return b""
 
         def in_thread() -> bytes:
-            save_snapshot_in_process(target, meta, save, cancelled, trial)
+            save_snapshot_in_process(target, meta, save, cancelled, trial, goes_first=goes_first)
             return b""
 
         self._reader.start(in_child, pause, in_thread=in_thread)
@@ -199,11 +200,13 @@ def save_snapshot_in_process(
     save: Callable[[BinaryIO], None],
     cancelled: threading.Event,
     trial: TrialLoad | None = None,
+    *,
+    goes_first: bool = False,
 ) -> None:
     """Pickle the state without forking, with the C pickler if memory allows or else a low-memory pickler.
 
     The only large allocations are the pickler's memo, and then the copy that ``trial`` loads. Raise MemoryError if
-    there is not enough memory.
+    there is not enough memory. Unless it ``goes_first``, it waits for the other saves on the machine.
     """
 
     def check_cancelled() -> None:
@@ -219,7 +222,8 @@ def save_snapshot_in_process(
 
         with_deep_stack(lambda: store.save(meta, write, check))
 
-    with machine_wide_lock(check_cancelled):  # nodes in one container must not count on the same headroom
+    # Nodes in one container must not count on the same headroom.
+    with nullcontext() if goes_first else machine_wide_lock(check_cancelled):
         budget = int(headroom() * C_PICKLER_MEMORY_FRACTION)
         if estimate_pickle_memo_bytes() <= budget:
             try:

@@ -12,6 +12,7 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO
+from unittest.mock import MagicMock
 
 import pytest
 
@@ -278,6 +279,22 @@ def test_close_kills_and_reaps_a_running_child(store: FileSnapshotStore) -> None
     join_threads("rayraft-reap")
     with pytest.raises(ChildProcessError):
         os.waitpid(pid, 0)
+
+
+@pytest.mark.parametrize(
+    ("is_urgent", "free", "waits"), [(True, 1 << 60, False), (True, -1, True), (False, 1 << 60, True)]
+)
+def test_urgent_save_in_a_thread_skips_the_lock_of_the_machine_unless_memory_is_tight(
+    store: FileSnapshotStore, is_urgent: bool, free: int, waits: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lock = MagicMock()
+    monkeypatch.setattr("rayraft.replica.snapshots.snapshotter.machine_wide_lock", lock)
+    monkeypatch.setattr(state_reader, "headroom", lambda: free)
+    monkeypatch.setattr(state_reader, "is_user_code_running", lambda: True)
+    saving = ForkSnapshotter(store, is_urgent=lambda: is_urgent)
+    saving.begin(META, writes(b"state"), StateReaderThread.join)
+    assert saving.poll() == META
+    assert lock.called == waits
 
 
 def test_a_process_that_cannot_fork_saves_in_a_thread_and_leaks_no_files(
