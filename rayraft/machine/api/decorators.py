@@ -80,9 +80,10 @@ def command(
 ) -> Any:
     """Mark a method that changes the object. Each call is logged on a majority and applied once on every node.
 
-    The method must be deterministic: it may depend only on the object and its arguments, not on the clock, random
-    numbers, set order or anything external. It may be ``async def``, but it runs to its end in one step: an await that
-    would suspend raises BadCall.
+    The method may use clocks, random numbers and UUIDs, which give every node the same values. Apart from these, it
+    should depend only on the object and its arguments, not on set order, files or the network: a command whose results
+    differ between nodes costs a snapshot per call. It may be ``async def``, but it runs to its end in one step: an
+    await that would suspend raises BadCall.
 
     If the method raises, the caller gets the exception, with the remote traceback as a note on Python 3.11 and later.
     Changes made before the exception remain. ``atomic=True`` rolls them back by copying the whole object before each
