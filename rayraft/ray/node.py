@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 import ray
 
 from rayraft.machine.code.fingerprint import Code
-from rayraft.machine.code.migration import NewAttributes
+from rayraft.machine.code.migration import NewAttributes, UnpicklableAttributes
 from rayraft.raft.types import NodeId, SnapshotMeta
 from rayraft.ray.discovery.link_offers import Offer
 from rayraft.ray.machines.placement import Place
@@ -122,7 +122,7 @@ class Node(_RetiredMethods):
     def prepare_upgrade(self, packed: bytes) -> int:
         return self.service.prepare_upgrade(packed)
 
-    def new_attributes(self, packed: bytes) -> NewAttributes:
+    def new_attributes(self, packed: bytes) -> NewAttributes | UnpicklableAttributes:
         return self.service.new_attributes(packed)
 
     def left_behind(self, packed: bytes) -> Sequence[Any]:

@@ -17,7 +17,7 @@ from functools import cached_property
 from types import FunctionType
 from typing import Any, NamedTuple
 
-from rayraft.errors import UpgradeFailed
+from rayraft.errors import StorageError, UpgradeFailed
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.code.canonical import qualified_class_name
@@ -32,15 +32,23 @@ from rayraft.machine.code.layout import (
     slots_of,
 )
 from rayraft.machine.code.modules import KEYVALUE_MODULE
+from rayraft.machine.code.store_state import ConvertedState, build_converted, needs_conversion
 from rayraft.machine.disk.disk_dict import DiskDict, check_class_attributes
 from rayraft.machine.pickling.arguments import PLAIN_TYPES
 from rayraft.machine.pickling.by_value import pickle_with_visitor
 from rayraft.machine.pickling.fidelity.identity import Owner
 from rayraft.machine.pickling.locks import is_lock_class, reduce_lock, saves_locks
-from rayraft.machine.pickling.recursion import dump_object, dumping_state
-from rayraft.machine.pickling.state import added_attributes, has_custom_state, object_from_state, object_state
+from rayraft.machine.pickling.recursion import dump, dump_object, dumping_state, save_to_bytes
+from rayraft.machine.pickling.state import (
+    added_attributes,
+    has_custom_state,
+    has_store_state,
+    object_from_state,
+    object_state,
+    store_base,
+)
 from rayraft.machine.pickling.unpickling import loads
-from rayraft.machine.wire.requests import WHOLE_STATE_RULES
+from rayraft.machine.wire.requests import LATEST_RULES, WHOLE_STATE_RULES
 
 MIGRATE_HOOK = "__rayraft_migrate__"  # a class method that builds the new object from the old one
 
@@ -51,32 +59,50 @@ class NewAttributes(NamedTuple):
     others: tuple[str, ...]  # names whose values are not plain
 
 
+class UnpicklableAttributes(NamedTuple):
+    """New attributes that no migration can add, because snapshots would have to save them."""
+
+    names: tuple[str, ...]
+
+
 NO_NEW_ATTRIBUTES = NewAttributes({}, b"", ())
 _UNKNOWN_VALUE = object()  # an attribute's value when the constructor cannot be run
 
 
-def new_attributes(old: Any, loaded: LoadedClass, founding: bytes) -> NewAttributes:
+def new_attributes(
+    old: Any, loaded: LoadedClass, founding: bytes, rules: int = LATEST_RULES
+) -> NewAttributes | UnpicklableAttributes:
     """Return the attributes that the new class's constructor sets but the migrated ``old`` would lack.
 
     ``old`` is the live object and is not modified. ``founding`` is the pickled initial class with its arguments. The
-    objects are compared rather than their states, because ``__getstate__`` may return any form.
+    objects are compared rather than their states, because ``__getstate__`` may return any form. ``rules`` are those
+    that the upgrade would be logged with.
 
     Raises UpgradeFailed if an attribute would be lost, or may have been renamed.
     """
     cls = loaded.cls
     if MIGRATE_HOOK in vars(cls):
         return NO_NEW_ATTRIBUTES
+    if rules < WHOLE_STATE_RULES and needs_conversion(type(old), cls):
+        raise UpgradeFailed(
+            "a KeyValue can get its own __getstate__ only once every member has run this version of rayraft. Bring "
+            "back or remove the absent members, run `rayraft restart` if some are older, and try again"
+        )
     with loaded.using_stored_modules():
         made, durable = _constructor_attributes(loaded, founding, old)
     before, same_format = attributes_of(old).keys(), _state_format(cls) == _state_format(type(old))
     _check_renamed_defaults(old, cls, made)
     if same_format and made.keys() <= before:  # avoids copying a large state
         return NO_NEW_ATTRIBUTES
+    if has_store_state(cls) or not has_custom_state(cls):  # it saves all its attributes
+        unpicklable = [name for name in made if name not in before and not _is_picklable(made[name], loaded)]
+        if unpicklable:
+            return UnpicklableAttributes(tuple(unpicklable))
     try:
         state, owner = object_state(old), Owner(cls)
         if hasattr(cls, "__setstate__"):  # it may mutate its argument
             state = owner.load(loads, dump_for_upgrade(old, cls), loaded.names)
-        carried = owner.build(state)
+        carried = _build(type(old), owner, state)
     except MemoryError:
         raise
     except Exception:  # `migrate` fails the same way and reports it
@@ -147,7 +173,7 @@ def _renamed_error(cls: type, added: Sequence[str], dropped: Sequence[str]) -> U
         advice = "Add this to the class, with the old attribute for each renamed one, and initial values for the rest"
     return UpgradeFailed(
         f"the new {cls.__name__} adds {', '.join(added)}, while the stored object has {', '.join(dropped)}, which the "
-        f"new __init__ does not set. That data would stay under its old name. {advice}:\n\n{_hook_source(body)}\n"
+        f"new __init__ does not set. That data would stay under its old name. {advice}:\n\n{_hook_source(cls, body)}\n"
     )
 
 
@@ -166,7 +192,37 @@ def dump_for_upgrade(old: Any, cls: type) -> bytes:
     stand_in: Any = object.__new__(cls)
     for name, value in attributes_of(old).items():
         set_attribute(stand_in, name, value)
+    if needs_conversion(type(old), cls):
+        state = ConvertedState(object_state(stand_in))
+        return save_to_bytes(lambda stream: dump(state, stream, (stand_in, old)))
     return dump_object(stand_in, old)
+
+
+def _build(old: type, owner: Owner, state: Any) -> Any:
+    """Build an instance of the ``owner``'s class from the loaded result of `dump_for_upgrade`."""
+    if not needs_conversion(old, owner.cls):
+        check_state_is_readable(owner.cls, state, TypeError)
+        return owner.build(state)
+    check_state_is_readable(store_base(owner.cls), state, TypeError)
+    try:
+        return build_converted(owner, state)
+    except (ImportError, MemoryError, StorageError):
+        raise
+    except Exception as error:
+        raise TypeError(
+            f"the new __getstate__ and __setstate__ cannot copy the stored object ({type(error).__name__}: {error}). "
+            f"Correct them, or set the attributes that they need in {MIGRATE_HOOK}(cls, old)"
+        ) from error
+
+
+def _build_old(old: type, owner: Owner, state: Any) -> Any:
+    """Build the argument of the migration hook from the loaded result of `dump_for_upgrade`."""
+    if not isinstance(state, ConvertedState):
+        return object_from_state(old, state, added=owner.added)
+    obj: Any = object.__new__(old)
+    for name, value in attributes_of(object_from_state(owner.cls, state.state)).items():
+        set_attribute(obj, name, value)
+    return obj
 
 
 def _constructor_attributes(loaded: LoadedClass, founding: bytes, old: Any) -> tuple[dict[str, Any], set[str]]:
@@ -215,7 +271,7 @@ def migrate(
         owner, aliases = Owner(loaded.cls), []
         content = owner.load(loads, state, loaded.names)
         if MIGRATE_HOOK in vars(loaded.cls) and not is_migrated:  # an inherited hook was written for an earlier upgrade
-            new = getattr(loaded.cls, MIGRATE_HOOK)(object_from_state(old, content, added=owner.added))
+            new = getattr(loaded.cls, MIGRATE_HOOK)(_build_old(old, owner, content))
             if owner.referenced is not None:
                 aliases = [owner.referenced]
                 if hasattr(new, "__dict__"):  # the checks that follow also visit the alias
@@ -223,8 +279,7 @@ def migrate(
             if type(new) is not loaded.cls:
                 raise TypeError(f"{MIGRATE_HOOK} must return a {loaded.cls.__name__}, not a {type(new).__name__}")
         else:
-            check_state_is_readable(loaded.cls, content, TypeError)
-            new = owner.build(content)
+            new = _build(old, owner, content)
             for name, value in loads(loaded.values, loaded.names).items() if loaded.values else ():
                 set_attribute(new, name, value)
         store_values()
@@ -266,22 +321,59 @@ def _check_picklable(value: Any, loaded: LoadedClass) -> None:
         pickle_with_visitor(value, by_name)
 
 
+def _is_picklable(value: Any, loaded: LoadedClass) -> bool:
+    try:
+        with loaded.using_stored_modules():
+            _check_picklable(value, loaded)
+    except MemoryError:
+        raise
+    except Exception:
+        return False
+    return True
+
+
+def advise_omitting(cls: type | None, names: Collection[str]) -> str:
+    """Tell how to leave ``names`` out of the state, with methods to paste if they suit the class."""
+    if cls is None or slots_of(cls) or _has_own_setstate(cls):
+        return f"Omit {', '.join(names)} in __getstate__, and recreate what you omit in __setstate__"
+    written = _init_assignments(cls, "self")
+    lines = [
+        "def __getstate__(self):",
+        "    state = self.__dict__.copy()",
+        *(f'    state.pop("{name}", None)' for name in names),
+        "    return state",
+        "",
+        "def __setstate__(self, state):",
+        "    self.__dict__.update(state)",
+        *(f"    {_assignment_line(cls, name, written.get(name), 'self')}" for name in names),
+    ]
+    source = textwrap.indent("\n".join(lines), "    ")
+    return f"Add this to the class:\n\n{source}\n"
+
+
+def _has_own_setstate(cls: type) -> bool:
+    inherited = getattr(store_base(cls), "__setstate__", None)
+    return getattr(cls, "__setstate__", None) is not inherited
+
+
 def generate_migration_hook(cls: type, others: Collection[str]) -> str:
     """Return the source of a migration method that sets the new attributes ``others`` as ``__init__`` does."""
-    written = _init_assignments(cls)
+    written = _init_assignments(cls, "new")
     assignments = [_assignment_line(cls, name, written.get(name)) for name in others]
-    return _hook_source([*_attribute_copy_lines(cls, others), *assignments])
+    return _hook_source(cls, [*_attribute_copy_lines(cls, others), *assignments])
 
 
-def _hook_source(statements: Iterable[str]) -> str:
-    body = ["new = cls.__new__(cls)", *statements, "return new"]
+def _hook_source(cls: type, statements: Iterable[str]) -> str:
+    # The state of a `KeyValue` lacks the attributes of a subclass, and the new class may save it in another form.
+    reload = [] if store_base(cls) is None else ["new.__setstate__(new.__getstate__())"]
+    body = ["new = cls.__new__(cls)", *statements, *reload, "return new"]
     lines = ["@classmethod", f"def {MIGRATE_HOOK}(cls, old):", *(f"    {line}" for line in body)]
     return textwrap.indent("\n".join(lines), "    ")
 
 
 def _attribute_copy_lines(cls: type, others: Collection[str]) -> Iterator[str]:
     """Yield the source lines of a generated migration method that copy the old object's attributes."""
-    if hasattr(cls, "__setstate__") and hasattr(cls, "__getstate__"):
+    if hasattr(cls, "__setstate__") and hasattr(cls, "__getstate__") and store_base(cls) is None:
         yield "new.__setstate__(old.__getstate__())"
         return
     if cls.__dictoffset__:
@@ -289,18 +381,18 @@ def _attribute_copy_lines(cls: type, others: Collection[str]) -> Iterator[str]:
     yield from (_assignment_line(cls, name, f"old.{name}") for name in slots_of(cls) if name not in others)
 
 
-def _assignment_line(cls: type, name: str, code: str | None) -> str:
+def _assignment_line(cls: type, name: str, code: str | None, obj: str = "new") -> str:
     """Return the source line of a generated migration method that sets an attribute to ``code`` or a placeholder."""
     value, comment = code or "...", "" if code else "  # the value for the stored data"
     if is_private_field(cls, name):
-        name, value = PYDANTIC_PRIVATE, f'{{**(new.{PYDANTIC_PRIVATE} or {{}}), "{name}": {value}}}'
+        name, value = PYDANTIC_PRIVATE, f'{{**({obj}.{PYDANTIC_PRIVATE} or {{}}), "{name}": {value}}}'
     if inspect.getattr_static(cls, "__setattr__") is object.__setattr__:
-        return f"new.{name} = {value}{comment}"
-    return f'object.__setattr__(new, "{name}", {value}){comment}'
+        return f"{obj}.{name} = {value}{comment}"
+    return f'object.__setattr__({obj}, "{name}", {value}){comment}'
 
 
-def _init_assignments(cls: type) -> dict[str, str]:
-    """Return the source of each value that ``__init__`` assigns to an attribute, with `self` renamed to ``new``.
+def _init_assignments(cls: type, obj: str) -> dict[str, str]:
+    """Return the source of each value that ``__init__`` assigns to an attribute, with `self` renamed to ``obj``.
 
     Values that depend on the constructor's arguments are omitted.
     """
@@ -314,7 +406,7 @@ def _init_assignments(cls: type) -> dict[str, str]:
         if any(name.id in others for name in used):
             continue
         for name in used:
-            name.id = "new" if name.id == own else name.id
+            name.id = obj if name.id == own else name.id
         for target in node.targets if isinstance(node, ast.Assign) else [node.target]:
             if isinstance(target, ast.Attribute) and ast.unparse(target.value) == own:
                 assignments[target.attr] = ast.unparse(node.value)

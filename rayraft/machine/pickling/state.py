@@ -78,8 +78,34 @@ def saved_attributes(obj: Any) -> dict[str, Any]:
 
 @cache_per_class
 def saves_added_attributes(cls: type) -> bool:
-    saver = str(getattr(getattr(cls, "__getstate__", None), "__module__", ""))
-    return saver.startswith(_STORE_MODULE_PREFIX) and not cls.__module__.startswith(_STORE_MODULE_PREFIX)
+    return has_store_state(cls) and not _is_from_store(cls)
+
+
+def has_store_state(cls: type) -> bool:
+    """Return whether ``cls`` has the ``__getstate__`` of `KeyValue` or `DiskKeyValue`."""
+    return _is_from_store(getattr(cls, "__getstate__", None))
+
+
+def overrides_store_state(cls: type) -> bool:
+    """Return whether ``cls`` is a `KeyValue` subclass with its own ``__getstate__``."""
+    return store_base(cls) is not None and not has_store_state(cls)
+
+
+def store_base(cls: type) -> Any:
+    """Return the `KeyValue` or `DiskKeyValue` that ``cls`` derives from, in its own version, or None."""
+    return next(filter(_is_from_store, cls.__mro__), None)
+
+
+def unrestored_attributes(obj: Any) -> list[str]:
+    """Return the attributes of a `KeyValue` subclass that has its own ``__getstate__``, but no ``__setstate__``."""
+    cls: type = type(obj)
+    if not overrides_store_state(cls) or not _is_from_store(getattr(cls, "__setstate__", None)):
+        return []
+    return [name for name in attributes_of(obj) if name not in _STORE_ATTRIBUTES]
+
+
+def _is_from_store(definition: Any) -> bool:
+    return str(getattr(definition, "__module__", "")).startswith(_STORE_MODULE_PREFIX)
 
 
 def _state_without_attributes(obj: Any, names: frozenset[str]) -> Any:

@@ -23,10 +23,11 @@ from rayraft.machine.code.classes import (
 )
 from rayraft.machine.code.fingerprint import edited_parts, fingerprint_class
 from rayraft.machine.code.former_names import ModuleAndName, is_class_available, is_importable, moved_class_hint
-from rayraft.machine.code.migration import MIGRATE_HOOK, generate_migration_hook
+from rayraft.machine.code.migration import MIGRATE_HOOK, UnpicklableAttributes, advise_omitting, generate_migration_hook
 from rayraft.machine.code.modules import BUILTIN_CLASSES, Sources, unpack_sources
 from rayraft.machine.code.successors import StoredClasses, changed_classes, find_successors
 from rayraft.machine.objects import UPGRADE_COMMAND
+from rayraft.machine.pickling.state import overrides_store_state
 from rayraft.machine.sharding.rollout import for_single_group
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.admin.actors import error_message, errors_by_node, format_node_reasons, gather, result_of
@@ -35,6 +36,7 @@ from rayraft.ray.admin.group import GroupActors, new_client
 from rayraft.ray.discovery.names import is_shard, shard_number_of
 from rayraft.ray.reports import received_reports
 from rayraft.ray.spec import NodeReport
+from rayraft.ray.wire import PROTOCOL_VERSION
 from rayraft.sharding.manifest import random_id
 from rayraft.versions import __version__
 
@@ -196,6 +198,11 @@ def add_new_attributes(cluster: GroupActors, packed: bytes, node: NodeId, cls: t
     if isinstance(attributes, Exception):  # otherwise the dry run could pass with the attributes missing
         is_refusal = isinstance(attributes, (UpgradeFailed, ClassNotLoadable))
         raise upgrade_error(node, qualified_name, attributes) from (None if is_refusal else NoQuorum(str(attributes)))
+    if isinstance(attributes, UnpicklableAttributes):
+        raise UpgradeFailed(
+            f"{cluster.name!r} was not upgraded to the new {name}, and nothing was changed: its __init__ sets "
+            f"{', '.join(attributes.names)}, which snapshots cannot save. {advise_omitting(cls, attributes.names)}"
+        )
     if attributes.others:
         names = ", ".join(attributes.others)
         hook = MIGRATE_HOOK if cls is None else generate_migration_hook(cls, [*attributes.others, *attributes.plain])
@@ -223,6 +230,17 @@ def _check_missing_classes(cluster: GroupActors, cls: type, packed: bytes, node:
         )
 
 
+def _check_state_conversion(cluster: GroupActors, cls: type) -> None:
+    """Raise UpgradeFailed if an older leader, which does not check this, could pass on a `KeyValue`'s own state."""
+    if not overrides_store_state(cls) or MIGRATE_HOOK in vars(cls):
+        return
+    if any(report.protocol < PROTOCOL_VERSION for report in received_reports(cluster.status()).values()):
+        raise UpgradeFailed(
+            f"{cluster.name!r} was not upgraded to the new {cls.__name__}, and nothing was changed: a KeyValue with "
+            f"its own __getstate__ needs rayraft {__version__} on every node. Run `rayraft restart` first"
+        )
+
+
 def dry_run(cluster: GroupActors, packed: bytes, cls: type | None, *, ignore_unreachable: bool) -> int:
     """Make every member load the class and migrate a copy of its state. Return the leader's class version.
 
@@ -232,6 +250,7 @@ def dry_run(cluster: GroupActors, packed: bytes, cls: type | None, *, ignore_unr
     report, status = cluster.leader_report(seconds_left())
     leader, members = report.node_id, non_witness_members(status.configuration)
     if cls is not None:
+        _check_state_conversion(cluster, cls)
         _check_missing_classes(cluster, cls, packed, leader)
     calls = {node: cluster.actor(node).prepare_upgrade.remote(packed) for node in members if node in cluster.nodes}
     answers = gather(calls)

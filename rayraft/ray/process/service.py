@@ -21,7 +21,7 @@ from rayraft.errors import (
 from rayraft.machine.code.classes import load_class
 from rayraft.machine.code.fingerprint import Code
 from rayraft.machine.code.initial_arguments import plain_arguments
-from rayraft.machine.code.migration import NewAttributes, new_attributes
+from rayraft.machine.code.migration import NewAttributes, UnpicklableAttributes, new_attributes
 from rayraft.machine.disk.rows import RowStore, current_rows
 from rayraft.machine.pickling.fidelity.losses import LossCounts
 from rayraft.machine.pickling.unpickling import loads_call
@@ -253,7 +253,7 @@ class NodeService:
         self._disk.record_upgrade()
         return int(version)
 
-    def new_attributes(self, packed: bytes) -> NewAttributes:
+    def new_attributes(self, packed: bytes) -> NewAttributes | UnpicklableAttributes:
         """Return the attributes that the constructor of the class in ``packed`` sets but the state lacks.
 
         Raises ClassNotLoadable or UpgradeFailed.
@@ -261,8 +261,10 @@ class NodeService:
         machine = self.lifecycle.state_machine()
         self._check_memory_for_upgrade(0)
 
-        def between_turns(_: Replica) -> NewAttributes:
-            return new_attributes(machine.live_object(), load_class(packed, machine.cls), self._disk.spec.machine)
+        def between_turns(replica: Replica) -> NewAttributes | UnpicklableAttributes:
+            loaded = load_class(packed, machine.cls)
+            rules = replica.log_time.shared_rules()
+            return new_attributes(machine.live_object(), loaded, self._disk.spec.machine, rules)
 
         return self._run_when_state_is_idle(between_turns)
 

@@ -26,6 +26,7 @@ from rayraft.machine.code.canonical import qualified_class_name
 from rayraft.machine.code.classes import read_attached_sources
 from rayraft.machine.code.modules import MAIN_MODULE, restoring_overlay
 from rayraft.machine.keyvalue_disk import DiskKeyValue
+from rayraft.machine.pickling.state import has_store_state
 from rayraft.machine.sharding.by_key import check_reshardable
 from rayraft.raft.types import Configuration, NodeId, SnapshotMeta
 from rayraft.ray.admin.actors import errors_by_node, format_node_reasons, gather
@@ -156,7 +157,8 @@ def _options_for_backup(
     """Return options that run the backup's own code, and then upgrade to the ``given`` class."""
     stored = class_to_restore(header.machine, given.spec_template.machine if given else None)
     # The built-in classes read the states of all their earlier versions, and the oldest backups have no source.
-    reads_state = is_built_in(header.machine_name) and (given is None or issubclass(given.cls, DiskKeyValue))
+    is_plain_disk_store = given is not None and issubclass(given.cls, DiskKeyValue) and has_store_state(given.cls)
+    reads_state = is_built_in(header.machine_name) and (given is None or is_plain_disk_store)
     if reads_state or read_attached_sources(stored) is None:
         return given or options_for(*_class_from_backup(header, path))
     options = given or _options_for_stored_class(stored, options_for)

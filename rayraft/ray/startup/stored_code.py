@@ -18,6 +18,7 @@ from rayraft.ray.spec import NodeReport
 from rayraft.ray.startup.initial_class import is_built_in
 from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.startup.resume_marker import wait_until_resumed
+from rayraft.versions import __version__
 
 log = logging.getLogger("rayraft")
 MAX_CHANGED_NAMES_SHOWN = 6  # maximum number of changed class members named in a message
@@ -74,8 +75,7 @@ def _running_code_error(cluster: Cluster, found: Found, options: StartOptions) -
         return None
     if is_other:
         return _other_class_error(cluster, report, options)
-    # A built-in base class is not the caller's edit either.
-    edits = [part for part in edits if not part.removeprefix("the module ").startswith("rayraft.")]
+    edits = _own_edits(edits)
     if not edits:
         return None
     return GroupExists(
@@ -83,6 +83,11 @@ def _running_code_error(cluster: Cluster, found: Found, options: StartOptions) -
         f"{report.version}; edited: {_format_edits(edits)}). Pass upgrade=True to switch it to your code and keep its "
         "data, or upgrade=False to use the code that it runs"
     )
+
+
+def _own_edits(edits: Sequence[str]) -> list[str]:
+    """Leave out the parts of a built-in base class, which the caller has not edited."""
+    return [part for part in edits if not part.removeprefix("the module ").startswith("rayraft.")]
 
 
 def _are_both_built_in(report: NodeReport, options: StartOptions) -> bool:
@@ -136,7 +141,7 @@ def _upgrade_if_edited(
                 raise  # another client has upgraded it, and is using it
             first.shutdown()
         raise _shut_down_again_error(error) from None
-    _log_upgrade(object_name_of(first.name), options.cls, version, edits)
+    log.warning(describe_upgrade(object_name_of(first.name), options.cls, version, edits))
 
 
 def upgrade_restored_class(groups: Sequence[Cluster]) -> None:
@@ -202,9 +207,15 @@ def _format_edits(changed: Sequence[str]) -> str:
     return ", ".join(changed[:MAX_CHANGED_NAMES_SHOWN]) + (f" and {hidden} more" if hidden > 0 else "")
 
 
-def _log_upgrade(name: str, cls: type, version: int, changed: Sequence[str]) -> None:
-    log.warning(
-        f"{name!r} now runs the edited code of {cls.__name__} (version {version}; edited: {_format_edits(changed)}). "
+def describe_upgrade(name: str, cls: type, version: int, changed: Sequence[str]) -> str:
+    installed = f"{name!r} was upgraded to the installed version (rayraft {__version__}) of"
+    if is_built_in(cls.__module__):
+        return f"{installed} {cls.__name__}"
+    edits = _own_edits(changed)
+    if not edits:
+        return f"{installed} the built-in code that {cls.__name__} uses"
+    return (
+        f"{name!r} now runs the edited code of {cls.__name__} (version {version}; edited: {_format_edits(edits)}). "
         "Commands that were already applied are not affected"
     )
 

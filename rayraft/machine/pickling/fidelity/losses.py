@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple, TypeAlias
 
-from rayraft.machine.pickling.state import saved_attributes
+from rayraft.machine.pickling.state import saved_attributes, unrestored_attributes
 
 _SCALAR_TYPES = frozenset({bool, bytes, float, int, str, type(None)})
 _CODE_TYPES = (type, FunctionType, ModuleType)
@@ -97,10 +97,14 @@ def describe_losses(losses: LossCounts, cls: type) -> str:
 def describe_omissions(owner: Any) -> str:
     """Name the attributes that ``__getstate__`` omits and nothing recreates. Return "" if there are none."""
     cls = type(owner)
-    if hasattr(cls, "__setstate__") or hasattr(cls, "__getattr__"):
+    if hasattr(cls, "__getattr__"):
         return ""
-    saved = saved_attributes(owner)
-    omitted = [repr(name) for name in getattr(owner, "__dict__", ()) if name not in saved and not hasattr(cls, name)]
+    if hasattr(cls, "__setstate__"):
+        lacking = unrestored_attributes(owner)
+    else:
+        saved = saved_attributes(owner)
+        lacking = [name for name in getattr(owner, "__dict__", ()) if name not in saved]
+    omitted = [repr(name) for name in lacking if not hasattr(cls, name)]
     if not omitted:
         return ""
     return (
