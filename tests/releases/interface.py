@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dis
+import enum
 import inspect
 import json
 import sys
@@ -145,6 +146,8 @@ def find(name: str) -> Any:
     modules = [module for key, module in list(sys.modules.items()) if key.startswith("rayraft")]
     found = [item for module in modules if inspect.isclass(item := getattr(module, name, None))]
     wanted = set(RETURNED.get(name, "").split())
+    if name in VALUES:  # an internal class may have the same name
+        found = [cls for cls in found if issubclass(cls, enum.Enum)]
     return max(found, key=lambda cls: len(wanted & members(cls)))
 
 

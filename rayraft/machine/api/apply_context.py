@@ -100,9 +100,10 @@ class ApplyContext:
         seed_of = self._generator_seed if self.rules >= AMBIENT_RULES else None
         self.entry_services = services
         try:
-            with services.generators.in_entry(seed_of):
-                yield
+            services.generators.begin_entry(seed_of)
+            yield
         finally:
+            services.generators.end_entry()
             self.entry_services = None
 
     @contextmanager
@@ -122,7 +123,9 @@ class ApplyContext:
         try:
             with ExitStack() as stack:
                 if self.entry_services is not None and self.thread == threading.get_ident():
-                    stack.enter_context(GlobalGenerators().in_entry(self._generator_seed))
+                    generators = GlobalGenerators()
+                    stack.callback(generators.end_entry)
+                    generators.begin_entry(self._generator_seed)
                 yield
         finally:
             CONSTRUCTOR.is_running = was_constructing

@@ -78,6 +78,9 @@ class GlobalGenerators:
         self._kept: States = {}
         self._seed_of: SeedSource | None = None  # of the running entry
         self._random: random.Random | None = None  # of the running entry, once it is used
+        self._outer_borrow: Callable[[str], None] | None = None  # of the entry in which the running one is nested
+        self._loans = ExitStack()
+        self._has_loans = False  # most entries have none, and skip the stack
 
     @contextmanager
     def tracking(self) -> Iterator[None]:
@@ -95,32 +98,33 @@ class GlobalGenerators:
     def restore(self, states: States) -> None:
         self._kept = dict(states)
 
-    @contextmanager
-    def in_entry(self, seed_of: SeedSource | None) -> Iterator[None]:
-        """Provide the generators for an entry. An entry without ``seed_of`` gets only the kept ones."""
-        outer_borrow = _running.borrow
+    def begin_entry(self, seed_of: SeedSource | None) -> None:
+        """Provide the generators until `end_entry`. An entry without ``seed_of`` gets only the kept ones."""
+        self._outer_borrow = _running.borrow
         self._seed_of = seed_of
-        try:
-            with ExitStack() as loans:
-                _running.borrow = lambda name: self._borrow(name, loans)
-                for name in _loaded_modules():
-                    self._borrow(name, loans)
-                yield
-        finally:
-            _running.borrow = outer_borrow
-            if self._random is not None and "random" in self._kept:
-                self._kept["random"] = self._random.getstate()
-            self._seed_of = self._random = None
+        _running.borrow = self._borrow
+        for name in _MODULES:
+            is_private = name == "random" and seed_of is not None  # commands use `random_of_entry`
+            if not is_private and name in sys.modules and _is_usable(name):
+                self._borrow(name)
 
-    def _borrow(self, name: str, loans: ExitStack) -> None:
+    def end_entry(self) -> None:
+        _running.borrow = self._outer_borrow
+        if self._random is not None and "random" in self._kept:
+            self._kept["random"] = self._random.getstate()
+        self._seed_of = self._random = None
+        if self._has_loans:
+            self._has_loans = False
+            self._loans.close()
+
+    def _borrow(self, name: str) -> None:
         module = sys.modules[name]
-        if name == "random" and self._seed_of is not None:  # commands use `random_of_entry`
-            return
+        self._has_loans = True
         if name in self._kept:
-            loans.enter_context(_continuing(name, module, self._kept))
+            self._loans.enter_context(_continuing(name, module, self._kept))
         elif self._seed_of is not None:
             seeded = _seeded_torch if name == "torch" else _seeded_numpy
-            loans.enter_context(seeded(name, module, self._seed_of, self._kept))
+            self._loans.enter_context(seeded(name, module, self._seed_of, self._kept))
 
     def random_of_entry(self) -> random.Random:
         """Return the generator behind the functions of `random`."""
@@ -139,17 +143,16 @@ class GlobalGenerators:
             self._kept.pop("random", None)
 
 
-def _loaded_modules() -> Iterator[str]:
-    for name, access in _MODULES.items():
-        module = sys.modules.get(name)
-        if module is None or getattr(module.__spec__, "_initializing", False):  # another thread is importing it
-            continue
-        if hasattr(module, access.required_name):
-            yield name
+def _is_usable(name: str) -> bool:
+    """Return whether a generator's module is loaded, in a version that can lend it."""
+    module = sys.modules.get(name)
+    if module is None or getattr(module.__spec__, "_initializing", False):  # another thread is importing it
+        return False
+    return hasattr(module, _MODULES[name].required_name)
 
 
 def _current_states() -> States:
-    return {name: _MODULES[name].save(sys.modules[name]) for name in _loaded_modules()}
+    return {name: access.save(sys.modules[name]) for name, access in _MODULES.items() if _is_usable(name)}
 
 
 # --- borrowing a process's generator ----------------------------------------------------------------------------------

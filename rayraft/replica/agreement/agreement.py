@@ -190,12 +190,19 @@ class ResultAgreement:
         message = decode_message(extension.payload)
         if type(message) is Report and self._leader is not None:
             self._leader.on_report(extension.src, message)
+            if self.held and self._is_intact():  # callers need not wait for the rest of the turn
+                self._leader.count_votes()
+                self._release()
         elif type(message) is Answer and self._takeover is not None:
             self._takeover.answers[extension.src] = message
         elif type(message) is Proposal and self._follower is not None:
             self._follower.on_proposal(message)
         elif type(message) is Question and self._follower is not None:
             self._follower.on_question(message)
+
+    def _is_intact(self) -> bool:
+        """Return whether the node still has the state from which it made the held replies, and may serve it."""
+        return self._health.halted is None and self._restart_count == self._chain.restart_count
 
     def before_slow_apply(self) -> None:
         if self._leader is not None and self._raft.leading is self._leading:

@@ -110,7 +110,7 @@ class ResultLeader:
         if self._chain.salted_at > self._snapshot_index:
             must_resend |= self._save_salted_state()
         if self._has_new_votes or must_resend:
-            self._count_votes()
+            self.count_votes()
         self._propose(must_resend)
         if self._objections:
             self._decide_on_objections()
@@ -127,7 +127,8 @@ class ResultLeader:
             return self._snapshot_index
         return self._chain.latest.entry
 
-    def _count_votes(self) -> None:
+    def count_votes(self) -> None:
+        """Advance `Acceptor.agreed` as far as a majority has matched."""
         self._has_new_votes = False
         votes = {node: peer.matched for node, peer in self._peers.items()}
         own_vote = votes[self._raft.id] = self._own_vote()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 
 import pytest
@@ -31,10 +32,10 @@ class Lease:
             self.holder = ""
 
 
-class Hasty(Lease):
+class Unrepeatable(Lease):
     @rayraft.command
     def take(self, who: str) -> float:
-        self.holder = f"{who} since {time.time()}"
+        self.holder = f"{who} in process {os.getpid()}"
         return 0.0
 
 
@@ -65,7 +66,7 @@ def test_class_using_now_and_after_passes_the_determinism_check() -> None:
     rayraft.check_determinism(Lease, [("take", ("ann",)), ("take", ("bob",))])
     assert APPLY_CONTEXT.time is None  # this process is in no group
     with pytest.raises(StateDiverged, match="call 1 of 1"):
-        rayraft.check_determinism(Hasty, [("take", ("ann",))])
+        rayraft.check_determinism(Unrepeatable, [("take", ("ann",))])
 
 
 def test_scheduling_a_timer_in_the_constructor_is_rejected() -> None:
