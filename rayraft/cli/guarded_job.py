@@ -35,8 +35,8 @@ from rayraft.cli.job_guard import (
     Descendants,
 )
 from rayraft.client.process.identity import use_process_name
-from rayraft.client.process.uptime import uptime
 from rayraft.coordination.locks import Held
+from rayraft.util.uptime import uptime
 
 GUARD_COMMAND = [sys.executable, "-I", "-S", job_guard.__file__]
 

@@ -18,7 +18,6 @@ from rayraft.client.hints import is_in_finalizer
 from rayraft.client.process.interrupts import try_acquire
 from rayraft.client.process.owner import CallOwner
 from rayraft.client.process.process_exit import LOCK_TIMEOUT_SECONDS, ExitStage, call_at_exit
-from rayraft.client.process.uptime import uptime
 from rayraft.client.reads import Reads
 from rayraft.client.requests.lane import CallLane, SentRequest
 from rayraft.client.requests.node_errors import copy_error
@@ -31,6 +30,7 @@ from rayraft.machine.api.change_feed import Poll
 from rayraft.machine.sharding.shard import Elsewhere
 from rayraft.machine.wire.wait_polls import WaitPoll
 from rayraft.util.per_process import current_process, reset_after_fork
+from rayraft.util.uptime import uptime
 
 if TYPE_CHECKING:
     from rayraft.client.redirect import Redirect

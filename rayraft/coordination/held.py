@@ -9,11 +9,11 @@ from typing import Any, NamedTuple, Protocol
 
 from rayraft.client.handle import Handle
 from rayraft.client.process.interrupts import wait_for
-from rayraft.client.process.uptime import uptime
 from rayraft.client.waiting import LazyCall, WaitGenerator, sync_and_async
 from rayraft.coordination.mailbox import Mailbox
 from rayraft.errors import LockLost
 from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
+from rayraft.util.uptime import uptime
 
 MAX_CLOCK_DRIFT = 0.01  # the fraction by which this machine's clock may run slower than the leader's
 NO_EXPIRY = float("inf")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rayraft.client.process.interrupts import SafeCondition
-from rayraft.client.process.uptime import uptime
+from rayraft.util.uptime import uptime
 
 RENEWAL_GRACE_SECONDS = 1.0  # time for a stalled process to read the poll responses waiting in its sockets
 

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from rayraft.client.handle import Handle
 from rayraft.client.interception import recorded
-from rayraft.client.process.uptime import uptime
 from rayraft.client.waiting import LazyCall, WaitGenerator, current_task_or_thread, sync_and_async, wait, wait_async
 from rayraft.client.watches.watch import Watch, watch
 from rayraft.coordination.coordinator_check import check_coordinator
@@ -20,6 +19,7 @@ from rayraft.coordination.primitive import Primitive, check_timeout, check_ttl
 from rayraft.coordination.workflow_scope import current_recorder
 from rayraft.errors import BadCall, LockLost
 from rayraft.util.parameters import Duration, normalize_arguments
+from rayraft.util.uptime import uptime
 
 log = logging.getLogger("rayraft")
 

@@ -16,7 +16,6 @@ from rayraft.client.handle import Handle, client_of
 from rayraft.client.interception import recorded
 from rayraft.client.other_python import COMMAND_RESULT
 from rayraft.client.process.process_exit import ExitStage, call_at_exit, run_with_timeout
-from rayraft.client.process.uptime import uptime
 from rayraft.client.waiting import LazyCall, WaitGenerator, sync_and_async, wait, wait_async
 from rayraft.coordination.coordinator_check import check_coordinator
 from rayraft.coordination.held import Holding, HoldingRequest
@@ -29,6 +28,7 @@ from rayraft.formats.api_names import task_attribute_by_old_name
 from rayraft.machine.coordination.retries import MAX_ERROR
 from rayraft.util.parameters import Duration
 from rayraft.util.per_process import PerProcess
+from rayraft.util.uptime import uptime
 
 log = logging.getLogger("rayraft")
 MAX_DROPPED_TASKS: Final = 1000  # that a source remembers

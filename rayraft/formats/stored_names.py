@@ -40,7 +40,7 @@ MOVED = {
     "client.provider": "client.process.provider",
     "client.retry": "client.requests.retry",
     "client.shared": "client.process.shared_clients",
-    "client.uptime": "client.process.uptime",
+    "client.uptime": "util.uptime",
     "client.watch": "client.watches.watch",
     "console": "util.console",
     "coordination.cron": "workflows.cron",

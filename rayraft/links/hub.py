@@ -35,6 +35,7 @@ from rayraft.links.poller import READABLE, WRITABLE, new_poller
 from rayraft.links.round_trips import min_round_trip
 from rayraft.links.tls import AnySocket, TlsSocket
 from rayraft.links.tls_acceptor import TlsAcceptor
+from rayraft.util.uptime import uptime
 
 log = logging.getLogger("rayraft")
 BACKLOG = 256  # connections that the kernel queues until they are accepted
@@ -42,8 +43,6 @@ BACKLOG = 256  # connections that the kernel queues until they are accepted
 # Waking a CPU takes longer than most replies do, especially on a virtual machine, whose CPU runs other guests
 # meanwhile.
 SPIN_SECONDS = 0.0003
-# The usual clocks are several times as slow in a process that runs a user's class (`rayraft.machine.ambient`).
-_fast_clock = partial(time.clock_gettime, time.CLOCK_MONOTONIC)
 BUSY_SECONDS = 0.002
 MAX_GAP_SECONDS = 0.01  # a longer gap between arrivals counts as this long, so that the average recovers quickly
 GAP_SMOOTHING = 8  # roughly how many recent gaps the average covers
@@ -237,15 +236,15 @@ class Hub:
         ready = poll(0)
         if not ready and timeout_s > 0:
             if spins and self._average_arrival_gap < BUSY_SECONDS:
-                spin_until = _fast_clock() + min(timeout_s, SPIN_SECONDS)
-                while not ready and _fast_clock() < spin_until:
+                spin_until = uptime() + min(timeout_s, SPIN_SECONDS)
+                while not ready and uptime() < spin_until:
                     os.sched_yield()  # let runnable processes go first
                     ready = poll(0)
             if not ready:
                 ready = poll(timeout_s)
 
         # Update the moving average that tells whether traffic is heavy.
-        now = _fast_clock()
+        now = uptime()
         gap = min(now - self._last_arrival_at, MAX_GAP_SECONDS)
         self._average_arrival_gap += (gap - self._average_arrival_gap) / GAP_SMOOTHING
         self._last_arrival_at = now

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 import rayraft
-from rayraft.client.process.uptime import uptime
 from rayraft.coordination.mailbox import Mailbox, release_all_holdings
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed, LockLost, NoSuchGroup, StaleFence, WrongGroup
 from rayraft.machine.keyvalue import KeyValue
+from rayraft.util.uptime import uptime
 from tests.coordination.support import WAIT_TIMEOUT, Processes, Solo, Thread, solo
 from tests.support import until
 

@@ -43,7 +43,7 @@ def scenes() -> dict[str, Any]:
         import signal
 
         import rayraft
-        from rayraft.client.process.uptime import uptime
+        from rayraft.util.uptime import uptime
 
         held = rayraft.Lock(rayraft.connect(name), name).acquire()
         assert held is not None
@@ -58,7 +58,7 @@ def scenes() -> dict[str, Any]:
 
     def take(name: str, said: str) -> None:
         import rayraft
-        from rayraft.client.process.uptime import uptime
+        from rayraft.util.uptime import uptime
 
         lock = rayraft.Lock(rayraft.connect(name), name)
         Path(f"{said}.waits").touch()

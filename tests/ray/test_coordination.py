@@ -19,8 +19,8 @@ import ray
 
 import rayraft
 from rayraft.client.process.identity import has_exited
-from rayraft.client.process.uptime import uptime
 from rayraft.ray.machines.process_exits import query_process_exits
+from rayraft.util.uptime import uptime
 from tests.cli.support import invoke
 from tests.ray.support import signal_node
 from tests.support import until

@@ -18,7 +18,6 @@ import msgspec
 from rayraft.client.config import ClientConfig
 from rayraft.client.endpoints import Endpoints
 from rayraft.client.process.owner import CallOwner
-from rayraft.client.process.uptime import uptime
 from rayraft.client.requests.download import FETCH_TIMEOUT_MARGIN_SECONDS
 from rayraft.client.requests.leader_discovery import LeaderTracker
 from rayraft.client.requests.node_errors import NodeErrors, refusal_error
@@ -29,6 +28,7 @@ from rayraft.machine.sharding.shard import Elsewhere
 from rayraft.machine.wire.requests import SHARDED_ONLINE_REPLY, WRONG_SHARD_REPLY, Status
 from rayraft.machine.wire.wait_polls import WAIT_POLL_PREFIX, WaitPoll, decode_wakeups
 from rayraft.raft.types import NO_NODE
+from rayraft.util.uptime import uptime
 
 log = logging.getLogger("rayraft")
 POLL_TIMEOUT_SECONDS = 45.0  # seconds without a response before a poll is resent; a node responds within 30 s

@@ -10,11 +10,11 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from rayraft.client.process.identity import boot_id, has_exited, process_name
-from rayraft.client.process.uptime import uptime
 from rayraft.errors import DiskFailed
 from rayraft.ray.machines.storage_checks import ancestor_arguments, is_local_disk, ray_cluster_of
 from rayraft.storage.guards.directory_lease import DirectoryLease, LeaseOwner
 from rayraft.storage.guards.identity import Identity
+from rayraft.util.uptime import uptime
 
 _RAYLET_OPTION = "--session_dir="
 

@@ -23,7 +23,6 @@ from typing import Any, NamedTuple
 import msgspec
 
 from rayraft.client.process.identity import boot_id
-from rayraft.client.process.uptime import uptime as raft_time
 from rayraft.client.requests.leader_discovery import View
 from rayraft.errors import RayraftError, StorageError
 from rayraft.links.frames import NO_NUMBER, Frame, Kind
@@ -72,6 +71,7 @@ from rayraft.storage.log.scrub import Scrubber
 from rayraft.storage.snapshot.file_store import FileSnapshotStore
 from rayraft.storage.state.state_db import STATE_DIRECTORY, StateDatabase
 from rayraft.util.ticks import seconds_to_next_tick
+from rayraft.util.uptime import uptime as raft_time
 
 REPLY_TIMEOUT_SECONDS = 60.0  # a waiting call returns without a reply after this long, whatever its outcome
 EXIT_AFTER_FAILURE_SECONDS = 3.0  # how long a failed node reports its error before it exits and Ray restarts it

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from rayraft.client.handle import is_same_group
 from rayraft.client.process.interrupts import wait_for
-from rayraft.client.process.uptime import uptime
 from rayraft.client.waiting import WaitableFuture, WaitGenerator
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.held import Holding, HoldingRequest
@@ -31,6 +30,7 @@ from rayraft.machine.coordination.holdings import (
 )
 from rayraft.machine.coordination.retries import MAX_ERROR
 from rayraft.machine.pickling.arguments import pickle_value
+from rayraft.util.uptime import uptime
 from rayraft.workflows.effects.releases import IN_A_STEP
 from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.workflows.engine.results import RecordedResult

@@ -9,12 +9,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from rayraft.client.process.uptime import uptime
 from rayraft.client.waiting import SyncOrAsync, Waitable, WaitGenerator
 from rayraft.coordination.workflow_scope import ThisStep
 from rayraft.errors import BadCall, FlowStopped, NonRetryableError
 from rayraft.machine.coordination.retries import LONGEST_REST, backoff
 from rayraft.machine.coordination.runs import BACKOFF
+from rayraft.util.uptime import uptime
 from rayraft.workflows.engine.activity import StepAttempt
 from rayraft.workflows.engine.execution import HistorySlot
 from rayraft.workflows.engine.history import HistoryEntry

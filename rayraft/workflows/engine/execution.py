@@ -16,7 +16,6 @@ from typing import Any, NamedTuple
 
 from rayraft.client.durability import ARCHIVE
 from rayraft.client.handle import Handle, waits_for_archive
-from rayraft.client.process.uptime import uptime
 from rayraft.client.waiting import WaitGenerator
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.held import NO_EXPIRY, Holding
@@ -26,6 +25,7 @@ from rayraft.errors import FlowStopped
 from rayraft.formats.step_keys import LegacyStepKeys
 from rayraft.machine.coordination.runs import BACKOFF, CANCELLED, DISCARDED, MISMATCH
 from rayraft.machine.hashing.content import ContentTracker
+from rayraft.util.uptime import uptime
 from rayraft.workflows.effects.command_keys import CommandKeys
 from rayraft.workflows.effects.holdings import RunHoldings
 from rayraft.workflows.effects.inbox import Inbox

@@ -6,9 +6,9 @@ import threading
 import time
 from typing import TYPE_CHECKING, Any, Final
 
-from rayraft.client.process.uptime import uptime
 from rayraft.client.results import unlogged
 from rayraft.machine.coordination.runs import TIME_FORMAT
+from rayraft.util.uptime import uptime
 
 if TYPE_CHECKING:
     from rayraft.client.results import Result

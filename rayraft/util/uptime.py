@@ -1,4 +1,4 @@
-"""A clock for leases between machines."""
+"""A clock for leases between machines, and for a node's event loop."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from functools import partial
 
 # Returns seconds on a monotonic clock that keeps running while the machine is suspended. With `time.monotonic`, a
 # process could trust a lease that expired during a suspend. It is called several times per command, so it avoids a
-# Python-level function.
+# Python-level function. Unlike the usual clocks, it is not wrapped in a process that runs a user's class.
 uptime: Callable[[], float]
 if sys.platform == "linux":
     uptime = partial(time.clock_gettime, time.CLOCK_BOOTTIME)
