@@ -44,3 +44,8 @@ def _small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
             compiled.get(loader.source) or compiled.setdefault(loader.source, compile_source(loader, name))
         ),
     )
+
+
+@pytest.fixture(autouse=True)
+def _current_rules(latest_rules: None) -> None:
+    """The model describes today's commands, and no replica sets their rules here."""

@@ -65,6 +65,12 @@ class Item(Exception):
     def __init__(self, job, reason):
         super().__init__(f"{job}: {reason}")
 
+    def __reduce__(self):
+        return call_without_arguments, (Item,)
+
+def call_without_arguments(cls):
+    return cls()
+
 def make(number, size):
     return [number, "x" * size] if number else Item("job", "failed")
 
