@@ -254,7 +254,7 @@ def _unordered(items: Any) -> Any:
     return dict(items) if isinstance(items, dict) else items
 
 
-@pytest.mark.parametrize("package", ["numpy", "torch"])
+@pytest.mark.parametrize("package", ["numpy", pytest.param("torch", marks=pytest.mark.long)])
 def test_large_array_in_a_row_is_reverted(package: str) -> None:
     def move(self: Any) -> None:
         self.rows[ANN] -= 1
@@ -266,7 +266,7 @@ def test_large_array_in_a_row_is_reverted(package: str) -> None:
     assert machine.instance.obj.rows[ANN].sum() == 1_000_000
 
 
-@pytest.mark.parametrize("kind", ["ndarray", "DataFrame"])
+@pytest.mark.parametrize("kind", ["ndarray", pytest.param("DataFrame", marks=pytest.mark.long)])
 def test_refusal_names_what_only_an_atomic_command_reverts(kind: str) -> None:
     def change(self: Any) -> None:
         self.audit[:] = 0.0
@@ -280,6 +280,7 @@ def test_refusal_names_what_only_an_atomic_command_reverts(kind: str) -> None:
         do(machine, change)
 
 
+@pytest.mark.long
 def test_libraries_accept_the_large_containers_of_a_command() -> None:
     pandas, yaml = pytest.importorskip("pandas"), pytest.importorskip("yaml")
 
