@@ -15,11 +15,8 @@ import ray
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
 from rayraft.errors import BadConfiguration, NoQuorum, NoSuchGroup
 from rayraft.ray import private
-from rayraft.ray.durable.declaration import DECLARATION_ATTRIBUTE, Declaration
-from rayraft.ray.durable.keeper import Keeper
-from rayraft.ray.durable.script_classes import ScriptClasses
+from rayraft.ray.durable.declaration import Declaration
 from rayraft.ray.durable.store import ActorStore, Outage, Owner
-from rayraft.ray.durable.values import Codec
 from rayraft.ray.sharding.cluster import connect_by_name
 from rayraft.ray.task_keys import ray_session_name
 
@@ -27,18 +24,15 @@ from rayraft.ray.task_keys import ray_session_name
 _ANONYMOUS_NAMESPACE = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}")
 
 
-def open_keeper(actor: Any, is_actor: bool, script_classes: ScriptClasses) -> Keeper:
-    """Check a newly constructed actor, and connect it to its store."""
-    declaration: Declaration = getattr(type(actor), DECLARATION_ATTRIBUTE)
-    declaration.check_instance(actor)
+def open_store(actor: Any, declaration: Declaration, is_actor: bool) -> ActorStore:
+    """Connect a newly constructed actor to its keys."""
     identity = declaration.key_of(actor) or (actor_name() if is_actor else _deployment_name())
     if not identity:
         raise BadConfiguration(
             f"this {type(actor).__name__} has neither a name nor a key, so it could not find its state again. Create "
             f'it with {type(actor).__name__}.options(name="...").remote(), or pass key= to @rayraft.durable'
         )
-    store = ActorStore(connect_to_store(declaration.store), identity, this_process(actor), end_process)
-    return Keeper(actor, declaration, store, Codec(actor, script_classes), is_actor)
+    return ActorStore(connect_to_store(declaration.store), identity, this_process(actor), end_process)
 
 
 def connect_to_store(name: str) -> Handle:

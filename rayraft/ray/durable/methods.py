@@ -16,7 +16,7 @@ from typing import Any
 from rayraft.errors import BadConfiguration
 from rayraft.machine.api.decorators import method_guard
 from rayraft.machine.user_class import MARK_ATTRIBUTE
-from rayraft.ray.durable import hosting
+from rayraft.ray.durable import hosting, loading
 from rayraft.ray.durable.keeper import Call, Keeper
 from rayraft.ray.durable.outcomes import Outcome
 from rayraft.ray.durable.script_classes import ScriptClasses
@@ -27,13 +27,12 @@ _WRAPPED_FLAG = "__rayraft_saves__"
 _REMOTE_SPECIAL_METHODS = frozenset(
     f"__{name}__" for name in ("call", "ray_call", "getitem", "setitem", "delitem", "contains", "len", "next", "anext")
 )
-_keepers: dict[int, Keeper] = {}  # by the `id` of the actor, which the keeper keeps alive
 # Tasks inherit this, so a method that a background task calls does not count as a new call either.
 _is_inside: ContextVar[bool] = ContextVar("rayraft_is_inside_durable_call", default=False)
 
 
 def keeper_of(actor: object) -> Keeper | None:
-    return _keepers.get(id(actor))
+    return loading.keepers.get(id(actor))
 
 
 def has_wrappers(cls: type) -> bool:
@@ -82,17 +81,12 @@ def inside_call() -> Iterator[None]:
 
 
 def start_keeping(actor: Any, is_actor: bool, script_classes: ScriptClasses) -> None:
-    keeper = hosting.open_keeper(actor, is_actor, script_classes)
-    was_stored = keeper.load()
-    _keepers[id(actor)] = keeper
-    if was_stored:
-        keeper.run_restored_hook()
-    keeper.save()  # `__init__` may have chosen random values, which callers are about to see
+    loading.start(actor, is_actor, script_classes)
 
 
 def begin_call(actor: Any, is_query: bool) -> Call | None:
     """Return the remote call that is starting, or None if the actor's own code has called the method."""
-    keeper = _keepers.get(id(actor))
+    keeper = loading.keepers.get(id(actor))
     if keeper is None or _is_inside.get():
         return None
     if not keeper.is_actor:  # in Serve, a task ID identifies no request
@@ -227,7 +221,7 @@ def _wrap_asgi_app(app: Method) -> Method:
 
     @functools.wraps(app)
     async def serve(self: Any, scope: Any, receive: Any, send: Any) -> None:
-        keeper = _keepers[id(self)]
+        keeper = loading.keepers[id(self)]
 
         async def save_and_send(message: Any) -> None:
             await keeper.finish_async(keeper.begin(None, is_query=False), Outcome(None))

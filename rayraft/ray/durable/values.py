@@ -5,7 +5,7 @@ from __future__ import annotations
 import io
 import logging
 import pickle
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Any, BinaryIO
 
 import ray
@@ -57,12 +57,13 @@ class Codec:
         _PicklerWithTable(stream, self._reducers).dump(value)
         return stream.getvalue()
 
-    def dump_state(self, names: Sequence[str], unnamed: Mapping[str, Any]) -> bytes:
+    def dump_state(self, values: Mapping[str, Any]) -> bytes:
         """Pickle the attributes together, so that they keep sharing objects. Raise BadCall."""
         try:
-            return self.dumps({name: getattr(self._actor, name) for name in names} | {**unnamed})
+            return self.dumps({**values})
         except Exception as error:
-            culprit = next((f"the attribute {name!r}" for name in names if not self._can_pickle(name)), "the state")
+            names = (name for name, value in values.items() if not self._can_pickle(value))
+            culprit = next((f"the attribute {name!r}" for name in names), "the state")
             raise BadCall(
                 f"{culprit} of {type(self._actor).__name__} cannot be pickled ({type(error).__name__}: {error}), so "
                 "this call's changes are not saved, although they stay in memory. If threads change the state, name "
@@ -71,9 +72,9 @@ class Codec:
                 "actor to its last saved state"
             ) from error
 
-    def _can_pickle(self, name: str) -> bool:
+    def _can_pickle(self, value: Any) -> bool:
         try:
-            self.dumps(getattr(self._actor, name))
+            self.dumps(value)
         except Exception:
             return False
         return True

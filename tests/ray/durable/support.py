@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import rayraft
-from rayraft.ray.durable import hosting, methods
+from rayraft.ray.durable import hosting, loading, methods
 from rayraft.ray.durable.store import Owner
 from rayraft.testing import Sandbox
 
@@ -30,7 +30,7 @@ class FakeRay:
         self.name = "actor"
         self.actor_id = "first"
         self._numbers = itertools.count()
-        monkeypatch.setattr(methods, "_keepers", {})
+        monkeypatch.setattr(loading, "keepers", {})
         monkeypatch.setattr(hosting, "connect_to_store", sandbox.connect)
         monkeypatch.setattr(hosting, "actor_name", lambda: self.name)
         monkeypatch.setattr(hosting, "this_process", self._this_process)

@@ -10,7 +10,7 @@ import pytest
 from ray._raylet import raise_sys_exit_with_custom_error_message
 
 import rayraft
-from rayraft.ray.durable import keeper, outcomes, store
+from rayraft.ray.durable import outcomes, saver, store
 from rayraft.ray.durable.methods import keeper_of
 from rayraft.testing import Sandbox
 from rayraft.testing.node import replica_execution_context
@@ -200,9 +200,9 @@ def test_a_query_waits_for_a_commit_under_way(fake):
     with ThreadPoolExecutor(2) as threads:
         with replica_execution_context():
             put = threads.submit(fake.call, shelf.put, "a")
-            until(lambda: keeper_of(shelf)._is_committing)
+            until(lambda: keeper_of(shelf)._saver._is_committing)
             peek = threads.submit(fake.call, shelf.peek)
-            until(lambda: keeper_of(shelf)._changed._waiters)
+            until(lambda: keeper_of(shelf)._saver.changed._waiters)
             assert not peek.done()
         assert (put.result(), peek.result()) == (1, ["a"])
 
@@ -275,8 +275,8 @@ def test_a_state_that_cannot_be_pickled_fails_calls_until_it_is_repaired(fake):
 
 
 def test_a_large_state_warns_once_and_a_huge_one_is_refused(fake, monkeypatch, caplog):
-    monkeypatch.setattr(keeper, "LARGE_STATE_BYTES", 1000)
-    monkeypatch.setattr(keeper, "MAX_STATE_BYTES", 10_000)
+    monkeypatch.setattr(saver, "LARGE_STATE_BYTES", 1000)
+    monkeypatch.setattr(saver, "MAX_STATE_BYTES", 10_000)
     shelf = fake.start(Shelf)
     for _ in range(2):
         fake.call(shelf.put, bytes(2000))
@@ -289,7 +289,7 @@ def test_a_large_state_warns_once_and_a_huge_one_is_refused(fake, monkeypatch, c
 def test_calls_wait_for_a_store_that_is_down_and_say_so(fake, monkeypatch, caplog):
     shelf = fake.start(Shelf)
     monkeypatch.setattr(store, "FIRST_WARNING_SECONDS", 0.01)
-    keeper_of(shelf)._store._impatient = fake.store.options(timeout=0.01)
+    keeper_of(shelf)._saver._store._impatient = fake.store.options(timeout=0.01)
     with ThreadPoolExecutor(1) as thread:
         with replica_execution_context():
             put = thread.submit(fake.call, shelf.put, "a")
