@@ -14,7 +14,7 @@ from rayraft.ray.durable.outcomes import OutcomeLog
 from rayraft.ray.durable.saver import Saver
 from rayraft.ray.durable.script_classes import ScriptClasses
 from rayraft.ray.durable.store import ActorStore
-from rayraft.ray.durable.values import Codec
+from rayraft.ray.durable.values import Codec, Pickled
 
 log = logging.getLogger("rayraft")
 keepers: dict[int, Keeper] = {}  # by the `id` of the actor, which the keeper keeps alive
@@ -52,7 +52,7 @@ def start(actor: Any, is_actor: bool, script_classes: ScriptClasses) -> None:
 
 def _unpickle(state: bytes, codec: Codec, store: ActorStore) -> dict[str, Any]:
     try:
-        return codec.load_state(state) if state else {}
+        return codec.load_state(Pickled(state)) if state else {}
     except Exception as error:
         raise Unreadable(
             f"{store} cannot be loaded ({type(error).__name__}: {error}), so the actor has not started. The "

@@ -47,7 +47,7 @@ class Saver:
     # --- saving, while the caller holds `changed` ---------------------------------------------------------------------
 
     def stage_state(self, values: Mapping[str, Any]) -> None:
-        state = self._codec.dump_state(values)
+        state = self._codec.dump_state(values).stream
         if len(state) > LARGE_STATE_BYTES:
             self._check_size(len(state))
         if state != self._state:

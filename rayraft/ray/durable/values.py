@@ -6,6 +6,7 @@ import io
 import logging
 import pickle
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from typing import Any, BinaryIO
 
 import ray
@@ -24,6 +25,17 @@ from rayraft.ray.task_keys import ray_session_name
 log = logging.getLogger("rayraft")
 # The arguments of `load_reference`, by the ID of its stand-in. A stand-in dies with this process, so it is never saved.
 _lost_references: dict[bytes, tuple[str, bytes]] = {}
+
+
+@dataclass(frozen=True)
+class Pickled:
+    """A state, in the parts that are stored separately."""
+
+    stream: bytes
+    # Views of the actor's live memory, valid until its code runs again. For a load, they must be writable.
+    buffers: list[memoryview] = field(default_factory=list)
+    # Immutable values by stable name, so each is stored once. A function fetches the value.
+    constants: Mapping[str, Callable[[], bytes]] = field(default_factory=dict)
 
 
 class _PicklerWithTable(ValuePickler):
@@ -57,10 +69,10 @@ class Codec:
         _PicklerWithTable(stream, self._reducers).dump(value)
         return stream.getvalue()
 
-    def dump_state(self, values: Mapping[str, Any]) -> bytes:
+    def dump_state(self, values: Mapping[str, Any]) -> Pickled:
         """Pickle the attributes together, so that they keep sharing objects. Raise BadCall."""
         try:
-            return self.dumps({**values})
+            return Pickled(self.dumps({**values}))
         except Exception as error:
             names = (name for name, value in values.items() if not self._can_pickle(value))
             culprit = next((f"the attribute {name!r}" for name in names), "the state")
@@ -72,6 +84,13 @@ class Codec:
                 "actor to its last saved state"
             ) from error
 
+    def check_loads(self, pickled: Pickled) -> None:
+        """Raise BadCall if a restart could not load the state."""
+        try:
+            self.loads(pickled.stream)
+        except Exception as error:
+            raise BadCall(f"the state of {type(self._actor).__name__} would not load ({error})") from error
+
     def _can_pickle(self, value: Any) -> bool:
         try:
             self.dumps(value)
@@ -82,8 +101,8 @@ class Codec:
     def loads(self, data: bytes) -> Any:
         return ClassMappingUnpickler(io.BytesIO(data), self._find).load()
 
-    def load_state(self, data: bytes) -> dict[str, Any]:
-        unpickler = ClassMappingUnpickler(io.BytesIO(data), self._find)
+    def load_state(self, pickled: Pickled) -> dict[str, Any]:
+        unpickler = ClassMappingUnpickler(io.BytesIO(pickled.stream), self._find)
         values: dict[str, Any] = unpickler.load()
         copies = [cls.__name__ for cls in unpickler.all_created_classes if not hasattr(cls, DECLARATION_ATTRIBUTE)]
         if copies:
