@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from typing import Any
 
 from rayraft.errors import Unreadable
@@ -17,10 +18,11 @@ from rayraft.ray.durable.store import ActorStore
 from rayraft.ray.durable.values import Codec, Pickled
 
 log = logging.getLogger("rayraft")
+Construction = tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]  # `__init__`, its args and its kwargs
 keepers: dict[int, Keeper] = {}  # by the `id` of the actor, which the keeper keeps alive
 
 
-def start(actor: Any, is_actor: bool, script_classes: ScriptClasses) -> None:
+def start(actor: Any, is_actor: bool, script_classes: ScriptClasses, construction: Construction | None) -> None:
     """Check the actor, take over its stored state, and save."""
     declaration: Declaration = getattr(type(actor), DECLARATION_ATTRIBUTE)
     declaration.check_instance(actor)

@@ -18,6 +18,7 @@ from rayraft.machine.api.decorators import method_guard
 from rayraft.machine.user_class import MARK_ATTRIBUTE
 from rayraft.ray.durable import hosting, loading
 from rayraft.ray.durable.keeper import Call, Keeper
+from rayraft.ray.durable.loading import Construction
 from rayraft.ray.durable.outcomes import Outcome
 from rayraft.ray.durable.script_classes import ScriptClasses
 
@@ -80,8 +81,11 @@ def inside_call() -> Iterator[None]:
         _is_inside.reset(token)
 
 
-def start_keeping(actor: Any, is_actor: bool, script_classes: ScriptClasses) -> None:
-    loading.start(actor, is_actor, script_classes)
+def start_keeping(
+    actor: Any, is_actor: bool, script_classes: ScriptClasses, construction: Construction | None = None
+) -> None:
+    """A wrapper that 1.3.0 has stored passes no ``construction``."""
+    loading.start(actor, is_actor, script_classes, construction)
 
 
 def begin_call(actor: Any, is_query: bool) -> Call | None:
@@ -157,12 +161,12 @@ def _wrap_constructor(cls: type, is_actor: bool) -> Method:
     def construct(self: Any, /, *args: Any, **kwargs: Any) -> None:
         with inside_call():
             constructor(self, *args, **kwargs)
-            start_keeping(self, is_actor, script_classes)
+            start_keeping(self, is_actor, script_classes, (constructor, args, kwargs))
 
     async def construct_async(self: Any, /, *args: Any, **kwargs: Any) -> None:
         with inside_call():
             await constructor(self, *args, **kwargs)
-            start_keeping(self, is_actor, script_classes)
+            start_keeping(self, is_actor, script_classes, (constructor, args, kwargs))
 
     if constructor is object.__init__:
         constructor = _take_no_arguments
