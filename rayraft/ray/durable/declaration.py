@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from difflib import get_close_matches
@@ -25,9 +26,12 @@ class Declaration:
     store: str
     key: str | Callable[[Any], str] | None = None
     lock: str | None = None
+    transient: tuple[str, ...] = ()
+    save_every: float | None = None  # seconds; None saves at the end of each call
+    allow_changed_args: bool = False
 
     def check_arguments(self) -> None:
-        if not self.attributes or not all(isinstance(name, str) and name.isidentifier() for name in self.attributes):
+        if not self.attributes or not _are_names(self.attributes):
             raise BadConfiguration(
                 f"durable takes the names of the attributes to save, not {self.attributes!r:.200}. Write {USAGE}"
             )
@@ -43,6 +47,18 @@ class Declaration:
                 f"lock= takes the name of an attribute that holds a lock and is not saved, not {self.lock!r:.200}. "
                 'Write lock="lock" for self.lock'
             )
+        if not _are_names(self.transient) or {*self.transient} & {*self.attributes}:
+            raise BadConfiguration(
+                f"transient= takes the names of attributes that are not saved, not {self.transient!r:.200}. Write "
+                'transient=["pool"] for self.pool, and do not also name it as an attribute to save'
+            )
+        if self.save_every is not None and not _is_interval(self.save_every):
+            raise BadConfiguration(
+                f"save_every= takes a positive number of seconds, not {self.save_every!r:.200}. Write save_every=10, "
+                "or leave it out to save at the end of each call"
+            )
+        if not isinstance(self.allow_changed_args, bool):
+            raise BadConfiguration(f"allow_changed_args= takes True or False, not {self.allow_changed_args!r:.200}")
 
     def check_instance(self, actor: Any) -> None:
         """Raise BadConfiguration now for anything that would otherwise fail only in a save or after a restart."""
@@ -70,6 +86,14 @@ class Declaration:
 
     def key_of(self, actor: Any) -> str | None:
         return _check_key(self.key(actor)) if callable(self.key) else self.key
+
+
+def _are_names(names: tuple[object, ...]) -> bool:
+    return all(isinstance(name, str) and name.isidentifier() for name in names)
+
+
+def _is_interval(seconds: object) -> bool:
+    return isinstance(seconds, (int, float)) and not isinstance(seconds, bool) and 0 < seconds < math.inf
 
 
 def _check_key(key: object) -> str:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import inspect
 import types
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
 
 from rayraft.errors import BadCall, BadConfiguration
@@ -20,7 +20,13 @@ Class = TypeVar("Class", bound=type)
 
 
 def durable(
-    *attributes: str, store: str = "", key: str | Callable[[Any], str] | None = None, lock: str | None = None
+    *attributes: str,
+    store: str = "",
+    key: str | Callable[[Any], str] | None = None,
+    lock: str | None = None,
+    transient: str | Iterable[str] = (),
+    save_every: float | None = None,
+    allow_changed_args: bool = False,
 ) -> Callable[[Class], Class]:
     """Make a Ray actor keep the named attributes through restarts, and from one Ray cluster to the next.
 
@@ -44,11 +50,17 @@ def durable(
         key: What identifies this actor's state: a string, or a function of ``self`` that is called after ``__init__``.
             Defaults to the actor's namespace and name.
         lock: The name of an attribute with a `threading` lock, which is held while the state is pickled.
+        transient: The names of attributes that are not saved, such as connections and caches.
+        save_every: Save in the background at this interval, in seconds, instead of at the end of each call. A crash
+            then loses the changes since the last save.
+        allow_changed_args: Restore the stored state even if it overrides constructor arguments that have changed.
 
     Raises:
         BadConfiguration: An argument is invalid, or the decorator is not below ``@ray.remote``.
     """
-    declaration = Declaration(attributes, store, key, lock)
+    is_collection = isinstance(transient, Iterable) and not isinstance(transient, str)
+    transient_names: tuple[Any, ...] = tuple(transient) if is_collection else (transient,)
+    declaration = Declaration(attributes, store, key, lock, transient_names, save_every, allow_changed_args)
     declaration.check_arguments()
 
     def decorate(cls: Class) -> Class:
@@ -91,6 +103,9 @@ def _with_inherited_attributes(declaration: Declaration, cls: type) -> Declarati
         store=declaration.store,
         key=next((each.key for each in declarations if each.key is not None), None),
         lock=next((each.lock for each in declarations if each.lock is not None), None),
+        transient=tuple(dict.fromkeys(name for each in declarations for name in each.transient)),
+        save_every=declaration.save_every,
+        allow_changed_args=declaration.allow_changed_args,
     )
 
 
