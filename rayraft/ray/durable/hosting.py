@@ -15,8 +15,10 @@ import ray
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
 from rayraft.errors import BadConfiguration, NoQuorum, NoSuchGroup
 from rayraft.ray import private
+from rayraft.ray.durable.connection import Outage
 from rayraft.ray.durable.declaration import Declaration
-from rayraft.ray.durable.store import ActorStore, Outage, Owner
+from rayraft.ray.durable.layout import Owner
+from rayraft.ray.durable.store import ActorStore
 from rayraft.ray.sharding.cluster import connect_by_name
 from rayraft.ray.task_keys import ray_session_name
 

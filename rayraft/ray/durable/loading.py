@@ -28,33 +28,33 @@ def start(actor: Any, is_actor: bool, script_classes: ScriptClasses, constructio
     declaration.check_instance(actor)
     store = hosting.open_store(actor, declaration, is_actor)
     codec = Codec(actor, script_classes)
-    # Code that cannot load the state must not take it from an actor that can.
-    preview = store.read_state()
-    values = _unpickle(preview, codec, store)
     stored = store.claim()
-    if stored.state != preview:
-        values = _unpickle(stored.state, codec, store)
-    saver = Saver(store, codec, stored.state)
-    outcomes = OutcomeLog(stored.outcome_pages if stored.is_same_actor else {})
-    if not stored.is_same_actor:  # Ray never retries one actor's calls on another
-        saver.stage_keys(dict.fromkeys(stored.outcome_pages))
-    attributes = SavedAttributes(actor, declaration)
-    keeper = Keeper(actor, declaration, attributes, saver, outcomes, codec, is_actor)
-    with keeper.user_lock():
-        attributes.restore(values)
-    if attributes.unnamed:
-        names = ", ".join(attributes.unnamed)
-        log.warning("%s has attributes that durable no longer names. They stay stored: %s", store, names)
-    keepers[id(actor)] = keeper
-    hook = getattr(actor, RESTORED_HOOK, None)
-    if stored.state and hook is not None:
-        hook()
-    keeper.save()  # `__init__` may have chosen random values, which callers are about to see
-
-
-def _unpickle(state: bytes, codec: Codec, store: ActorStore) -> dict[str, Any]:
     try:
-        return codec.load_state(Pickled(state)) if state else {}
+        values = _unpickle(stored.state, codec, store)
+        saver = Saver(store, codec, stored)
+        outcomes = OutcomeLog(stored.outcome_pages if stored.is_same_actor else {})
+        if not stored.is_same_actor:  # Ray never retries one actor's calls on another
+            saver.stage_keys(dict.fromkeys(stored.outcome_pages))
+        attributes = SavedAttributes(actor, declaration)
+        keeper = Keeper(actor, declaration, attributes, saver, outcomes, codec, is_actor)
+        with keeper.user_lock():
+            attributes.restore(values)
+        if attributes.unnamed:
+            names = ", ".join(attributes.unnamed)
+            log.warning("%s has attributes that durable no longer names. They stay stored: %s", store, names)
+        keepers[id(actor)] = keeper
+        hook = getattr(actor, RESTORED_HOOK, None)
+        if stored.state and hook is not None:
+            hook()
+        keeper.save()  # `__init__` may have chosen random values, which callers are about to see
+    except BaseException:
+        store.release()  # a start that fails leaves the earlier actor working
+        raise
+
+
+def _unpickle(state: Pickled | None, codec: Codec, store: ActorStore) -> dict[str, Any]:
+    try:
+        return codec.load_state(state) if state else {}
     except Exception as error:
         raise Unreadable(
             f"{store} cannot be loaded ({type(error).__name__}: {error}), so the actor has not started. The "

@@ -11,7 +11,7 @@ import msgspec
 
 from rayraft.errors import CommandFailed
 from rayraft.machine.pickling.arguments import PLAIN_TYPES
-from rayraft.ray.durable.store import OUTCOMES_PREFIX
+from rayraft.ray.durable.layout import OUTCOMES_PREFIX
 from rayraft.ray.durable.values import Codec
 
 PAGE_BYTES = 4 << 10  # a page is written again with each new outcome until it has this size

@@ -3,23 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import threading
+import time
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from rayraft.errors import BadCall, StaleFence
-from rayraft.ray.durable.store import STATE_KEY, ActorStore
+from rayraft.errors import StaleFence
+from rayraft.ray.durable.blocks import Image, split_state
+from rayraft.ray.durable.store import ActorStore, Stored
 from rayraft.ray.durable.values import Codec
-
-log = logging.getLogger("rayraft")
-LARGE_STATE_BYTES = 1 << 20
-MAX_STATE_BYTES = 256 << 20  # the limit of one call to the store
-_LARGE_STATE_ADVICE = (
-    "Save fewer attributes, or keep the large data in a replicated object (rayraft.start), whose commands store only "
-    "the change"
-)
 
 
 class Saver:
@@ -27,50 +20,51 @@ class Saver:
 
     1. One commit is in flight at a time. A change stays pending until the store has confirmed it.
     2. After the store has refused a commit, every wait raises.
+    3. Each block of the newest image is in the store, or has a copy in ``_unsent``.
     """
 
-    def __init__(self, store: ActorStore, codec: Codec, state: bytes) -> None:
+    def __init__(self, store: ActorStore, codec: Codec, stored: Stored) -> None:
         self._store = store
         self._codec = codec
         self.changed = threading.Condition(threading.Lock())  # protects everything below
         self.revision = 0  # counts the changes of the state
-        self.saved = 0
+        self.saved = 1  # the first commit takes the state over, even if nothing has changed
         self.committed = 0
-        self._state = state  # as of the last save
+        self.staging_seconds = 0.0  # how long the last save has kept the actor from running
+        self._image = stored.image  # as of the last save
+        self._unsent: dict[bytes, bytes] = {}  # blocks by digest
+        if stored.state is not None and not stored.image.root:  # an earlier format
+            self._image, self._unsent = split_state(stored.state, stored.image)
         self._pending: dict[str, bytes | None] = {}  # by key; None deletes it
         self._is_committing = False
         self._fence: StaleFence | None = None
-        self._has_warned_of_size = False
         self._committer = ThreadPoolExecutor(1, "rayraft-durable")  # for coroutines
         self._commit_tasks: dict[asyncio.AbstractEventLoop, asyncio.Task[None]] = {}
+        self._confirmer = ThreadPoolExecutor(1, "rayraft-durable-reads")  # so that no read waits for a large commit
+        self._next_confirmations: dict[asyncio.AbstractEventLoop, asyncio.Task[None]] = {}
 
     # --- saving, while the caller holds `changed` ---------------------------------------------------------------------
 
     def stage_state(self, values: Mapping[str, Any]) -> None:
-        state = self._codec.dump_state(values).stream
-        if len(state) > LARGE_STATE_BYTES:
-            self._check_size(len(state))
-        if state != self._state:
-            self._state = state
-            self.revision += 1
-            self.stage_keys({STATE_KEY: state})
+        began = time.monotonic()
+        try:
+            state = self._codec.dump_state(values)
+            image, new_blocks = split_state(state, self._image)
+            if image.root == self._image.root:
+                return
+            self._codec.check_loads(state)
+        finally:
+            self.staging_seconds = time.monotonic() - began
+        self._unsent = {digest: block for digest, block in self._unsent.items() if digest in image.digests} | new_blocks
+        self._image = image
+        self.revision += 1
+        self.saved += 1
 
     def stage_keys(self, changes: Mapping[str, bytes | None]) -> None:
         """Add small keys, which take effect together with the newest state."""
         if changes:
             self._pending |= changes
             self.saved += 1
-
-    def _check_size(self, size: int) -> None:
-        if size > MAX_STATE_BYTES:
-            raise BadCall(
-                f"{self._store} would have {size / (1 << 20):.0f} MiB, and the limit is {MAX_STATE_BYTES >> 20} MiB. "
-                f"Nothing was saved, and calls fail until the state is smaller. {_LARGE_STATE_ADVICE}"
-            )
-        if not self._has_warned_of_size:
-            self._has_warned_of_size = True
-            text = "%s has %.1f MiB, and every call pickles all of it, so calls are getting slow. %s"
-            log.warning(text, self._store, size / (1 << 20), _LARGE_STATE_ADVICE)
 
     # --- committing ---------------------------------------------------------------------------------------------------
 
@@ -100,14 +94,16 @@ class Saver:
                 if must_commit:
                     self._is_committing = True
                     changes = {**self._pending}
+                    image = self._image
+                    blocks = {**self._unsent}
                     newest = self.saved
             if must_commit:
-                self._commit(changes, newest)
+                self._commit(changes, image, blocks, newest)
         self.raise_if_fenced()
 
-    def _commit(self, changes: dict[str, bytes | None], newest: int) -> None:
+    def _commit(self, changes: dict[str, bytes | None], image: Image, blocks: dict[bytes, bytes], newest: int) -> None:
         try:
-            self._store.commit(changes)
+            self._store.commit(changes, image, blocks)
         except StaleFence as error:
             self._fence = error
         else:
@@ -116,10 +112,38 @@ class Saver:
                 for key, value in changes.items():
                     if self._pending[key] is value:
                         del self._pending[key]
+                self._unsent = {key: block for key, block in self._unsent.items() if blocks.get(key) is not block}
         finally:
             with self.changed:
                 self._is_committing = False
                 self.changed.notify_all()
+
+    # --- ownership ----------------------------------------------------------------------------------------------------
+
+    def confirm_owner(self) -> None:
+        """Raise StaleFence unless the store still has this process's last commit. For a call that commits nothing."""
+        self.raise_if_fenced()
+        try:
+            self._store.ownership.confirm()
+        except StaleFence as error:
+            self._fence = error
+            raise
+
+    async def confirm_owner_async(self) -> None:
+        """The coroutines of one event loop share a read, which begins after all of them have asked."""
+        loop = asyncio.get_running_loop()
+        if loop not in self._next_confirmations:
+            self._next_confirmations[loop] = loop.create_task(self._confirm_in_thread(loop))
+        await asyncio.shield(self._next_confirmations[loop])
+
+    async def _confirm_in_thread(self, loop: asyncio.AbstractEventLoop) -> None:
+        await asyncio.sleep(0)  # lets the calls that have already arrived join
+        del self._next_confirmations[loop]
+        await loop.run_in_executor(self._confirmer, self.confirm_owner)
+
+    @property
+    def is_waiting_for_store(self) -> bool:
+        return self._store.ownership.is_waiting
 
     def raise_if_fenced(self) -> None:
         if self._fence is not None:
@@ -128,5 +152,6 @@ class Saver:
     def check_invariants(self) -> None:
         with self.changed:
             assert self.committed <= self.saved, "1: only saves are committed"
-            assert bool(self._pending) == (self.committed < self.saved), "1: unconfirmed changes are pending"
-            assert self._pending.get(STATE_KEY, self._state) == self._state, "1: the newest state is the one to send"
+            has_changes = self._pending or self._unsent
+            assert not has_changes or self.committed < self.saved, "1: only unconfirmed changes are pending"
+            assert self._unsent.keys() <= self._image.digests, "3: only the newest state is sent"

@@ -1,184 +1,190 @@
-"""One actor's keys in a `KeyValue`. Their layout is a format: see "Stored keys" in the reference of durable actors."""
+"""Read and write one actor's state in a `KeyValue`, in requests of a bounded size."""
 
 from __future__ import annotations
 
-import logging
-import math
+import secrets
 import shlex
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple, NoReturn
 
-import msgspec
+from rayraft.client.handle import Handle
+from rayraft.errors import StaleFence, Unreadable
+from rayraft.formats import durable_1
+from rayraft.ray.durable import layout
+from rayraft.ray.durable.blocks import Image, join_state
+from rayraft.ray.durable.connection import Connection
+from rayraft.ray.durable.layout import BLOCKS_PREFIX, LOOSE_PREFIX, OUTCOMES_PREFIX, ROOT_KEY, Owner, Summary
+from rayraft.ray.durable.ownership import Ownership
+from rayraft.ray.durable.splitting import digest_of, split_digests
+from rayraft.ray.durable.values import Pickled
 
-from rayraft.client.handle import Handle, group_of
-from rayraft.errors import (
-    BadConfiguration,
-    CommandTimeout,
-    NoQuorum,
-    NoSuchGroup,
-    Overloaded,
-    SessionExpired,
-    StaleFence,
-    WrongGroup,
-    WrongVersion,
-)
-
-log = logging.getLogger("rayraft")
-FORMAT = 1
-KEY_PREFIX = "durable/"
-OWNER_KEY = "owner"
-STATE_KEY = "state"
-OUTCOMES_PREFIX = "outcomes/"
-MAX_REPLACED_ACTORS = 32
-FIRST_WARNING_SECONDS = 5.0  # without a reply from the store
-WARNING_INTERVAL_SECONDS = 30.0
-RETRY_SECONDS = 1.0
-_OUTAGES = CommandTimeout, NoQuorum, NoSuchGroup, Overloaded, SessionExpired
-_REQUIRED_COMMANDS = frozenset({"commit", "put_if", "version"})
-_ESCAPES = str.maketrans({"%": "%25", "{": "%7B", "}": "%7D"})  # braces would end the hash tag
-
-
-class Owner(msgspec.Struct):
-    """The process that may write an actor's keys. It is stored as JSON."""
-
-    actor: str  # unique across Ray clusters, and the same after a restart
-    process: str  # random
-    description: str  # for people
-    replaced: list[str] = []  # the actors that had the state before, newest first
-    format: int = FORMAT
+PART_BLOCKS = 64  # in one request, behind which the store's other callers wait
+PART_DELETIONS = 512
+UNPACED_PARTS = 64  # after these, a transfer leaves the store to its other callers for half of the time
+_OWN_KEYS = frozenset({layout.OWNER_KEY, ROOT_KEY, layout.STARTING_KEY, durable_1.STATE_KEY})
 
 
 class Stored(NamedTuple):
-    state: bytes  # empty if there is none
-    outcome_pages: dict[str, bytes]
+    state: Pickled | None
+    keys: dict[str, bytes]  # the small keys beside the state
     is_same_actor: bool  # an earlier process of this Ray actor wrote them
+    image: Image
 
-
-class Outage:
-    """Warns while the store does not answer."""
-
-    def __init__(self, store: str) -> None:
-        self._store = store
-        self._next_warning_at = 0.0
-
-    def report(self, error: Exception) -> None:
-        """Warn if it is time to, and pause unless the error is itself the end of a wait."""
-        if time.monotonic() >= self._next_warning_at:
-            self._next_warning_at = time.monotonic() + WARNING_INTERVAL_SECONDS
-            text = "a durable actor's calls are waiting for its store (check `rayraft status %s`): %s"
-            log.warning(text, self._store, error.__cause__ or error)
-        time.sleep(RETRY_SECONDS if not isinstance(error, CommandTimeout) else 0.0)
+    @property
+    def outcome_pages(self) -> dict[str, bytes]:
+        return {key: value for key, value in self.keys.items() if key.startswith(OUTCOMES_PREFIX)}
 
 
 class ActorStore:
-    """Reads and writes the keys of one actor. Every operation is safe to repeat, and waits while the store is down.
+    """Every operation is safe to repeat, and waits while the store is down.
 
-    1. All keys share a hash tag, so a commit is atomic in a sharded store too.
-    2. A commit takes effect only while the owner key has the version that `claim` gave it.
-    3. The newest actor gets the state. One that it has replaced never takes the state back, even after a restart.
+    1. A block never changes, and is deleted only with or after the commit of a root that does not need it.
+    2. A stored block that the root does not need is listed in a loose key, so that the next owner finds it.
     """
 
     def __init__(self, handle: Handle, identity: str, owner: Owner, end_process: Callable[[], NoReturn]) -> None:
-        if not group_of(handle).commands >= _REQUIRED_COMMANDS:
-            raise BadConfiguration(
-                f"the store {handle.name!r} of a durable actor must be a KeyValue or DiskKeyValue. Start one with "
-                "rayraft.start(rayraft.KeyValue, name=..., data_dir=...), and pass its name as store="
-            )
-        self._name = handle.name
-        self._impatient = handle.options(timeout=FIRST_WARNING_SECONDS)
-        self._patient = handle.options(timeout=math.inf)
-        self._identity = identity
-        self._prefix = f"{KEY_PREFIX}{{{identity.translate(_ESCAPES)}}}/"
-        self._owner_key = self._prefix + OWNER_KEY
-        self._owner = owner
-        self._end_process = end_process
-        self._version = 0
+        self.identity = identity
+        self._connection = Connection(handle)
+        self.ownership = Ownership(self._connection, identity, owner, end_process)
+        self._prefix = self.ownership.prefix
+        self._committed: Image | None = None  # None unless the store is known to have exactly this image's blocks
+        self._present: set[bytes] = set()  # the blocks that are certainly stored
+        self._possible: set[bytes] = set()  # those that may be, since a request can fail after it has taken effect
+        self._loose_keys: list[str] = []
 
     def __str__(self) -> str:
-        return f"the state of {self._identity!r} in the store {self._name!r}"
+        return self.ownership.subject
 
     @property
     def delete_command(self) -> str:
-        return f"rayraft delete {self._name} {shlex.quote(self._prefix)} --prefix"
+        return f"rayraft delete {self._connection.name} {shlex.quote(self._prefix)} --prefix"
 
-    def read_state(self) -> bytes:
-        state: bytes = self._call("get", self._prefix + STATE_KEY, b"")
-        return state
+    # --- loading ------------------------------------------------------------------------------------------------------
+
+    def read_keys(self) -> dict[str, bytes]:
+        """Return the small keys beside the state, without a claim."""
+        return _named_keys(self.ownership.read_small_keys())
 
     def claim(self) -> Stored:
-        """Become the owner, which fences every earlier process, and return what they have committed."""
-        is_same_actor = False
-        self._call("version", self._owner_key)  # enables versions
-        while True:
-            current, version = self._read_owner()
-            if current is not None and current.process == self._owner.process:
-                break
-            self._owner.replaced = self._predecessors(current)
-            is_same_actor = current is not None and current.actor == self._owner.actor
-            self._call("put_if", self._owner_key, msgspec.json.encode(self._owner).decode(), version)
-        self._version = version
-        stored = {key.removeprefix(self._prefix): value for key, value in self._call("scan", self._prefix)}
-        pages = {key: value for key, value in stored.items() if key.startswith(OUTCOMES_PREFIX)}
-        return Stored(stored.get(STATE_KEY, b""), pages, is_same_actor)
-
-    def _read_owner(self) -> tuple[Owner | None, int]:
-        found = self._call("read", [self._owner_key]) or {}
-        if self._owner_key not in found:
-            return None, 0
-        text, version = found[self._owner_key]
-        owner = msgspec.json.decode(text, type=Owner)
-        if owner.format > FORMAT:
-            raise WrongVersion(f"{self} has format {owner.format}, which needs a newer version of rayraft. Upgrade it")
-        return owner, version
-
-    def _predecessors(self, current: Owner | None) -> list[str]:
-        if current is None:
-            return []
-        if current.actor == self._owner.actor:
-            return current.replaced
-        if self._owner.actor in current.replaced:
-            raise self._taken_over_by(current)
-        return [current.actor, *current.replaced][:MAX_REPLACED_ACTORS]
-
-    def commit(self, changes: Mapping[str, bytes | None]) -> None:
-        """Write and, for None, delete these keys atomically. Raise StaleFence unless this process is the owner."""
-        put = {self._prefix + key: value for key, value in changes.items() if value is not None}
-        gone = [self._prefix + key for key, value in changes.items() if value is None]
-        if self._call("commit", {self._owner_key: self._version}, {}, put, gone):
-            return
-        current, _ = self._read_owner()
-        if current is None:
-            raise StaleFence(f"{self} was deleted while the actor was running. Kill the actor, and create it again")
-        if current.actor == self._owner.actor:
-            # Ray runs one of the two processes. If it is this one, Ray restarts it, and retries the calls.
-            log.warning("%s belongs to another process of this actor, so this one exits", self)
-            self._end_process()
-        raise self._taken_over_by(current)
-
-    def _taken_over_by(self, current: Owner) -> StaleFence:
-        return StaleFence(
-            f"{self} was taken over by {current.description}, so this actor answers no more calls. Use that actor, or "
-            "give each its own name or key="
-        )
-
-    def _call(self, method: str, *args: Any) -> Any:
-        """Call the store, however long that takes. The first attempt is a plain blocking call, which is fastest."""
+        """Make the owner's commits wait, and return what it has committed. The first `commit` takes the state over."""
         try:
-            return getattr(self._impatient, method)(*args)
-        except _OUTAGES as error:
-            reason: Exception = error
-        outage = Outage(self._name)
-        pending = None
-        while not isinstance(reason.__cause__ or reason, WrongGroup):
-            outage.report(reason)
-            try:
-                if pending is None or pending.done():
-                    pending = getattr(self._patient, method).remote(*args)
-                return pending.result(timeout=FIRST_WARNING_SECONDS)
-            except _OUTAGES as error:
-                reason = error
-        raise StaleFence(
-            f"the store {self._name!r} was replaced by another group with that name. To load the state from there, "
-            "restart the actor with ray.kill(actor, no_restart=False)"
-        )
+            keys, is_same_actor = self.ownership.claim()
+            state, image = self._load(keys)
+            self._present = {*image.digests}
+            self._possible = {*image.digests}
+            for key, digests in self._scan(LOOSE_PREFIX):
+                self._loose_keys.append(key)
+                self._possible.update(split_digests(digests))
+        except Exception:
+            self.release()
+            raise
+        return Stored(state, _named_keys(keys), is_same_actor, image)
+
+    def release(self) -> None:
+        """Let the earlier owner go on, unless a commit has taken the state over."""
+        self.ownership.release()
+
+    def _load(self, keys: Mapping[str, Any]) -> tuple[Pickled | None, Image]:
+        if ROOT_KEY in keys:
+            return join_state(keys[ROOT_KEY], self._fetch)
+        # An interrupted deletion leaves blocks that nothing lists.
+        if leftovers := [bytes.fromhex(key.removeprefix(BLOCKS_PREFIX)) for key, _ in self._scan(BLOCKS_PREFIX)]:
+            self.ownership.prepare(self._list_as_loose(leftovers))
+        stream = keys.get(durable_1.STATE_KEY)
+        return None if stream is None else Pickled(stream), Image()
+
+    def _fetch(self, digests: Sequence[bytes]) -> Iterator[bytes]:
+        for part in _paced(_parts(digests, PART_BLOCKS)):
+            keys = [self._prefix + _block_key(digest) for digest in part]
+            found = self._connection.call("get_many", keys)
+            for digest, key in zip(part, keys, strict=True):
+                block = found.get(key)
+                if not isinstance(block, bytes) or digest_of(block) != digest:
+                    self.ownership.check_claim()
+                    raise Unreadable(
+                        f"{self} cannot be loaded, because its key {key!r} was changed or deleted, so the actor has "
+                        f"not started. Restore a backup of the store. To discard the state, run: {self.delete_command}"
+                    )
+                yield block
+
+    def _scan(self, prefix: str) -> Iterator[tuple[str, Any]]:
+        start = None
+        while page := self._connection.call("scan", self._prefix + prefix, PART_BLOCKS, start):
+            start = page[-1][0]
+            for key, value in page:
+                yield key.removeprefix(self._prefix), value
+
+    # --- saving -------------------------------------------------------------------------------------------------------
+
+    def commit(self, changes: Mapping[str, bytes | None], image: Image, blocks: Mapping[bytes, bytes]) -> None:
+        """Make this the state, and atomically write and, for None, delete small keys. Raise StaleFence.
+
+        ``blocks`` has those of the image's blocks that may not be stored yet.
+        """
+        put = {key: value for key, value in changes.items() if value is not None}
+        gone = [key for key, value in changes.items() if value is None]
+        summary = Summary(image.size, time.time())
+        if image.root and image is not self._committed:
+            put[ROOT_KEY] = image.root
+        if image is self._committed or not (blocks or self._possible or self._loose_keys):
+            self.ownership.commit(put, gone, summary)
+        else:
+            self._committed = None
+            put |= self._send_all_but_last_part(blocks)
+            self._commit_and_sweep(put, gone, summary, image.digests)
+        self._committed = image
+
+    def _send_all_but_last_part(self, blocks: Mapping[bytes, bytes]) -> dict[str, bytes]:
+        missing = [digest for digest in blocks if digest not in self._present]
+        self._possible.update(missing)
+        for part in _paced(_parts(missing[PART_BLOCKS:], PART_BLOCKS)):
+            put = {_block_key(digest): blocks[digest] for digest in part}
+            self.ownership.prepare(put | self._list_as_loose(part))
+            self._present.update(part)
+        return {_block_key(digest): blocks[digest] for digest in missing[:PART_BLOCKS]}
+
+    def _commit_and_sweep(
+        self, put: dict[str, bytes], gone: list[str], summary: Summary, needed: frozenset[bytes]
+    ) -> None:
+        """Deletions are commits, which replace the mark, so that a delayed copy cannot delete a block that is back."""
+        garbage = [*(self._possible - needed)]
+        self._present.difference_update(garbage)
+        doomed = [*map(_block_key, garbage), *self._loose_keys]
+        if len(doomed) > PART_DELETIONS and garbage:
+            listed = self._list_as_loose(garbage)
+            put |= listed
+            doomed += listed
+        self.ownership.commit(put, gone + doomed[:PART_DELETIONS], summary)
+        with suppress(StaleFence):  # the save has taken effect, and the new owner deletes the rest
+            for part in _paced(_parts(doomed[PART_DELETIONS:], PART_DELETIONS)):
+                self.ownership.commit({}, part, summary)
+        self._present = {*needed}
+        self._possible = {*needed}
+        self._loose_keys = []
+
+    def _list_as_loose(self, digests: Sequence[bytes]) -> dict[str, bytes]:
+        listed = {LOOSE_PREFIX + secrets.token_hex(8): b"".join(part) for part in _parts(digests, PART_DELETIONS)}
+        self._loose_keys += listed
+        return listed
+
+
+def _block_key(digest: bytes) -> str:
+    return BLOCKS_PREFIX + digest.hex()
+
+
+def _named_keys(keys: Mapping[str, Any]) -> dict[str, bytes]:
+    return {key: keys[key] for key in keys if key not in _OWN_KEYS and not key.startswith(layout.MARK_PREFIX)}
+
+
+def _parts(items: Sequence[Any], size: int) -> Iterator[Sequence[Any]]:
+    return (items[start : start + size] for start in range(0, len(items), size))
+
+
+def _paced(parts: Iterator[Sequence[Any]]) -> Iterator[Sequence[Any]]:
+    for number, part in enumerate(parts):
+        began = time.monotonic()
+        yield part
+        if number >= UNPACED_PARTS:
+            time.sleep(min(time.monotonic() - began, 0.1))  # a longer time was an outage

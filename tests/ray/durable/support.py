@@ -13,7 +13,7 @@ import pytest
 
 import rayraft
 from rayraft.ray.durable import hosting, loading, methods
-from rayraft.ray.durable.store import Owner
+from rayraft.ray.durable.layout import Owner
 from rayraft.testing import Sandbox
 
 _task: ContextVar[str | None] = ContextVar("task", default=None)
@@ -66,6 +66,13 @@ class FakeRay:
     async def call_async(self, method: Any, *args: Any, task: str | None = None) -> Any:
         with self.task(task):
             return await method(*args)
+
+    def stored_values(self, actor: Any) -> dict[str, Any]:
+        """Read an actor's state without disturbing the actor."""
+        keeper = methods.keeper_of(actor)
+        store = keeper._saver._store
+        state, _ = store._load(store.ownership.read_small_keys())
+        return keeper._codec.load_state(state)
 
     @property
     def requests(self) -> int:

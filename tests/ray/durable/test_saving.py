@@ -10,7 +10,7 @@ import pytest
 from ray._raylet import raise_sys_exit_with_custom_error_message
 
 import rayraft
-from rayraft.ray.durable import outcomes, saver, store
+from rayraft.ray.durable import connection, outcomes
 from rayraft.ray.durable.methods import keeper_of
 from rayraft.testing import Sandbox
 from rayraft.testing.node import replica_execution_context
@@ -165,7 +165,7 @@ def test_a_generator_saves_before_each_item(fake):
     shelf = fake.start(Shelf)
     with fake.task():
         assert next(items := shelf.stream(2)) == 0
-        assert keeper_of(shelf)._codec.loads(fake.store.get("durable/{actor}/state")) == {"items": [0]}
+        assert fake.stored_values(shelf) == {"items": [0]}
         assert [*items] == [1]
     assert stored_items(fake) == [0, 1, "end"]
 
@@ -274,22 +274,10 @@ def test_a_state_that_cannot_be_pickled_fails_calls_until_it_is_repaired(fake):
     assert fake.call(shelf.peek) == stored_items(fake) == ["a"]
 
 
-def test_a_large_state_warns_once_and_a_huge_one_is_refused(fake, monkeypatch, caplog):
-    monkeypatch.setattr(saver, "LARGE_STATE_BYTES", 1000)
-    monkeypatch.setattr(saver, "MAX_STATE_BYTES", 10_000)
-    shelf = fake.start(Shelf)
-    for _ in range(2):
-        fake.call(shelf.put, bytes(2000))
-    assert caplog.text.count("replicated object") == 1
-    with pytest.raises(rayraft.BadCall, match="the limit is"):
-        fake.call(shelf.put, bytes(10_000))
-    assert len(stored_items(fake)) == 2
-
-
 def test_calls_wait_for_a_store_that_is_down_and_say_so(fake, monkeypatch, caplog):
     shelf = fake.start(Shelf)
-    monkeypatch.setattr(store, "FIRST_WARNING_SECONDS", 0.01)
-    keeper_of(shelf)._saver._store._impatient = fake.store.options(timeout=0.01)
+    monkeypatch.setattr(connection, "FIRST_WARNING_SECONDS", 0.01)
+    keeper_of(shelf)._saver._store._connection._impatient = fake.store.options(timeout=0.01)
     with ThreadPoolExecutor(1) as thread:
         with replica_execution_context():
             put = thread.submit(fake.call, shelf.put, "a")
