@@ -54,8 +54,8 @@ class Ownership:
         self._decode(keys.get(OWNER_KEY))
         return keys
 
-    def claim(self) -> tuple[dict[str, Any], bool]:
-        """Return the small keys, which now stay as they are, and whether this actor has written them."""
+    def claim(self) -> tuple[dict[str, Any], Owner | None]:
+        """Return the small keys, which now stay as they are, and the owner that has written them."""
         self._connection.call("version", self.prefix + OWNER_KEY)  # enables versions
         while True:
             found = self._read(OWNER_KEY, STARTING_KEY, durable_1.STATE_KEY, REPLACED_PREFIX + self._me.actor)
@@ -82,7 +82,7 @@ class Ownership:
         keys = self.read_small_keys()
         self._mark = next((key for key in keys if key.startswith(MARK_PREFIX)), None)
         self._number = 0 if self._mark is None else layout.parse_mark(self._mark)[0]
-        return keys, is_same_actor
+        return keys, owner
 
     def release(self) -> None:
         """Give up a claim that no commit has used."""

@@ -31,6 +31,7 @@ class Stored(NamedTuple):
     keys: dict[str, bytes]  # the small keys beside the state
     is_same_actor: bool  # an earlier process of this Ray actor wrote them
     image: Image
+    previous: Owner | None
 
     @property
     def outcome_pages(self) -> dict[str, bytes]:
@@ -46,6 +47,7 @@ class ActorStore:
 
     def __init__(self, handle: Handle, identity: str, owner: Owner, end_process: Callable[[], NoReturn]) -> None:
         self.identity = identity
+        self._actor = owner.actor
         self._connection = Connection(handle)
         self.ownership = Ownership(self._connection, identity, owner, end_process)
         self._prefix = self.ownership.prefix
@@ -70,7 +72,7 @@ class ActorStore:
     def claim(self) -> Stored:
         """Make the owner's commits wait, and return what it has committed. The first `commit` takes the state over."""
         try:
-            keys, is_same_actor = self.ownership.claim()
+            keys, previous = self.ownership.claim()
             state, image = self._load(keys)
             self._present = {*image.digests}
             self._possible = {*image.digests}
@@ -80,7 +82,8 @@ class ActorStore:
         except Exception:
             self.release()
             raise
-        return Stored(state, _named_keys(keys), is_same_actor, image)
+        is_same_actor = previous is not None and previous.actor == self._actor
+        return Stored(state, _named_keys(keys), is_same_actor, image, previous)
 
     def release(self) -> None:
         """Let the earlier owner go on, unless a commit has taken the state over."""
