@@ -137,7 +137,8 @@ def join_state(stored_root: bytes, fetch: Fetch) -> tuple[Pickled, Image]:
     buffers = [bytearray(packed.read(each)) if isinstance(each, int) else next(large) for each in manifest.buffers]
     values = dict(zip(manifest.constants, reader.read_fixed(manifest.constants.values()), strict=True))
     size = len(stream) + sum(map(len, buffers)) + sum(map(len, values.values()))
-    state = Pickled(stream, [*map(memoryview, buffers)], {name: partial(bytes, each) for name, each in values.items()})
+    views = [memoryview(buffer) for buffer in buffers]
+    state = Pickled(stream, views, {name: partial(bytes, each) for name, each in values.items()})
     return state, Image(stored_root, size, frozenset(reader.digests), reader.pieces, manifest.constants)
 
 

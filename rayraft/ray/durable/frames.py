@@ -11,17 +11,15 @@ import struct
 
 Frames = list[tuple[int, int]]  # for each header, the bytes between it and the previous one, and the length in it
 _HEADER = struct.Struct("<cQ")
-# What can be outside of frames: the size of the opcode's argument, and whether that is the length of data that follows.
-_UNFRAMED = {
-    pickle.PROTO: (1, False),
-    pickle.MEMOIZE: (0, False),
-    pickle.STOP: (0, False),
-    pickle.BINBYTES: (4, True),
-    pickle.BINUNICODE: (4, True),
-    pickle.BINBYTES8: (8, True),
-    pickle.BINUNICODE8: (8, True),
-    pickle.BYTEARRAY8: (8, True),
+# Outside of frames are large values, and runs of opcodes that are too short for a frame.
+_LENGTH_BYTES = {
+    pickle.BINBYTES: 4,
+    pickle.BINUNICODE: 4,
+    pickle.BINBYTES8: 8,
+    pickle.BINUNICODE8: 8,
+    pickle.BYTEARRAY8: 8,
 }
+_MAX_UNFRAMED_RUN = 8
 
 
 def remove_headers(stream: bytes) -> tuple[bytes, Frames]:
@@ -31,20 +29,22 @@ def remove_headers(stream: bytes) -> tuple[bytes, Frames]:
     frames: Frames = []
     taken = 0
     position = 0
-    while position + _HEADER.size <= len(stream):
+    run = 0
+    while position + _HEADER.size <= len(stream) and run <= _MAX_UNFRAMED_RUN:
         opcode, length = _HEADER.unpack_from(stream, position)
         if opcode == pickle.FRAME:
             parts.append(view[taken:position])
             frames.append((position - taken, length))
             taken = position + _HEADER.size
             position = taken + length
-        elif opcode in _UNFRAMED:
-            width, has_data = _UNFRAMED[opcode]
-            position += 1 + width
-            if has_data:
-                position += int.from_bytes(view[position - width : position], "little")
+            run = 0
+        elif opcode in _LENGTH_BYTES:
+            start = position + 1 + _LENGTH_BYTES[opcode]
+            position = start + int.from_bytes(view[position + 1 : start], "little")
+            run = 0
         else:
-            break
+            position += 1
+            run += 1
     return b"".join([*parts, view[taken:]]), frames
 
 
