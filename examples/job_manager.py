@@ -26,7 +26,7 @@ def square(number):
 
 
 @ray.remote(num_cpus=0, max_restarts=-1, max_task_retries=-1)
-@rayraft.durable("jobs", store="actors", lock="lock")
+@rayraft.durable(store="actors", lock="lock", transient=["to_run"])
 class JobManager:
     def __init__(self):
         self.jobs = []

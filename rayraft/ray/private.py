@@ -388,6 +388,12 @@ def actor_id(handle: Any) -> Any:
 
 
 @_private_api
+def is_original_handle(handle: Any) -> bool:
+    """Return whether this process got the handle by creating its actor."""
+    return bool(handle._ray_original_handle)
+
+
+@_private_api
 def make_killable(stand_in: Any, actor: Any) -> None:
     """Make ``ray.kill(stand_in)`` kill ``actor``."""
     stand_in._ray_weak_ref = True

@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 import inspect
 from collections import deque
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import date, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -19,11 +19,13 @@ from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 from rayraft.errors import BadConfiguration
+from rayraft.machine.hashing.digest import digest_of
 from rayraft.machine.pickling.arguments import PLAIN_TYPES
 from rayraft.machine.pickling.fidelity.survey import is_subclass
 
 _SCALAR_TYPES = PLAIN_TYPES | {complex, Decimal, Fraction, date, range, timedelta}
 _NOT_PLAIN = ...  # stands for a value that is not compared, and keeps its identity when pickled
+_MAX_SEPARATE_ITEMS = 1000
 
 
 class PlainArguments(NamedTuple):
@@ -33,7 +35,7 @@ class PlainArguments(NamedTuple):
     passed: list[str]  # the parameters that the caller has passed
 
 
-def plain_arguments(cls: type, args: Sequence[Any], kwargs: Mapping[str, Any]) -> PlainArguments:
+def plain_arguments(cls: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> PlainArguments:
     """Return the plain part of the arguments in ``cls(*args, **kwargs)``. Raises TypeError if they do not fit."""
     bound = inspect.signature(cls).bind_partial(*args, **kwargs)
     passed = list(bound.arguments)
@@ -52,11 +54,34 @@ def changed_parameters(stored: PlainArguments, cls: type, args: Sequence[Any], k
         given = plain_arguments(cls, args, kwargs)
     except TypeError as error:
         raise BadConfiguration(f"the args and kwargs do not fit {cls.__name__}.__init__: {error}") from None
-    before = plain_arguments(cls, (), {}).values | stored.values
+    return differing_parameters(stored, given, plain_arguments(cls, (), {}))
+
+
+def differing_parameters(stored: PlainArguments, given: PlainArguments, defaults: PlainArguments) -> list[str]:
+    """Name the parameters that either caller has passed, and whose plain values differ."""
+    before = defaults.values | stored.values
     passed = {*stored.passed, *given.passed}
     return [
         name for name, value in given.values.items() if name in passed and _differs(before.get(name, _NOT_PLAIN), value)
     ]
+
+
+def concealed(arguments: PlainArguments) -> PlainArguments:
+    """Replace texts and long containers with their hashes, which compare alike, but are short and reveal no secret."""
+    return PlainArguments({name: _conceal(part) for name, part in arguments.values.items()}, arguments.passed)
+
+
+def _conceal(part: Any) -> Any:
+    if isinstance(part, (str, bytes, frozenset)) or (isinstance(part, tuple) and len(part) > _MAX_SEPARATE_ITEMS):
+        return digest_of(part)
+    if isinstance(part, tuple):
+        return tuple(map(_conceal, part))
+    if isinstance(part, dict):
+        entries = {_conceal(key): _conceal(item) for key, item in part.items()}
+        return entries if len(entries) <= _MAX_SEPARATE_ITEMS else digest_of(frozenset(map(digest_of, entries.items())))
+    if isinstance(part, SimpleNamespace):
+        return SimpleNamespace(**{name: _conceal(item) for name, item in vars(part).items()})
+    return part
 
 
 def _plain_part(value: Any, parents: tuple[int, ...]) -> Any:

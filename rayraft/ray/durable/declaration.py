@@ -2,19 +2,27 @@
 
 from __future__ import annotations
 
+import ast
 import inspect
+import json
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from difflib import get_close_matches
 from typing import Any
 
 from rayraft.errors import BadConfiguration
+from rayraft.ray.durable.constants import CONTAINER_TYPES
 from rayraft.versions import between_versions
 
 DECLARATION_ATTRIBUTE = "__rayraft_durable__"  # of the class
 RESTORED_HOOK = "__rayraft_restored__"
-USAGE = '@rayraft.durable("jobs", "step", store="actors")'
+USAGE = '@rayraft.durable(store="actors")'
+# Among the saved values, these start the names that do not belong to an attribute of the instance.
+CLASS_PREFIX = "__class__."
+DROPPED_PREFIX = "__dropped__."
+DELETED = "__deleted__"
 
 
 @between_versions
@@ -29,11 +37,14 @@ class Declaration:
     transient: tuple[str, ...] = ()
     save_every: float | None = None  # seconds; None saves at the end of each call
     allow_changed_args: bool = False
+    saves_all: bool = False  # besides `attributes`, which a base or subclass may have named
+    key_source: str = "<your key function>"
 
     def check_arguments(self) -> None:
-        if not self.attributes or not _are_names(self.attributes):
+        if not _are_names(self.attributes):
             raise BadConfiguration(
-                f"durable takes the names of the attributes to save, not {self.attributes!r:.200}. Write {USAGE}"
+                f"durable takes the names of the attributes to save, not {self.attributes!r:.200}. Write {USAGE} to "
+                'save all of them, or @rayraft.durable("jobs", "step", store="actors")'
             )
         if not isinstance(self.store, str) or not self.store:
             raise BadConfiguration(
@@ -71,6 +82,12 @@ class Declaration:
                     f"durable cannot restore {cls.__name__}.{name}, which is a method or a property without a setter. "
                     f"Name the attributes that hold its data, or add @{name}.setter to the property"
                 )
+        has_property = any(isinstance(getattr(cls, name, None), property) for name in self.attributes)
+        if isinstance(actor, CONTAINER_TYPES) and not has_property:
+            raise BadConfiguration(
+                f"{cls.__name__} is itself a container, but durable saves only attributes, so its items would be lost. "
+                "Keep them in an attribute, or name a property that gets and sets them"
+            )
         if self.lock is not None:
             lock = _require_attribute(actor, self.lock)
             if not hasattr(lock, "__enter__") or inspect.iscoroutinefunction(getattr(lock, "acquire", None)):
@@ -86,6 +103,39 @@ class Declaration:
 
     def key_of(self, actor: Any) -> str | None:
         return _check_key(self.key(actor)) if callable(self.key) else self.key
+
+    def as_source(self, saved: Sequence[str] = (), transient: Sequence[str] = ()) -> str:
+        """Return the decorator as a user would write it, with more attributes that are saved or transient."""
+        left_out = dict.fromkeys(name.removeprefix(CLASS_PREFIX) for name in (*self.transient, *transient))
+        names = [] if self.saves_all else [name for name in (*self.attributes, *saved) if name not in left_out]
+        options = {
+            "store": _quote(self.store),
+            "key": self.key_source if callable(self.key) else _quote(self.key),
+            "lock": _quote(self.lock),
+            "transient": _quote([*left_out]),
+            "save_every": self.save_every,
+            "allow_changed_args": self.allow_changed_args,
+        }
+        arguments = [*map(_quote, names), *(f"{name}={value}" for name, value in options.items() if value)]
+        return f"@rayraft.durable({', '.join(arguments)})"
+
+
+def source_of_key(key: object) -> str:
+    """Return the expression that has defined a key function. Only the process that defines the class has the file."""
+    name: str = getattr(key, "__name__", "")
+    if name.isidentifier():
+        return name
+    if inspect.isfunction(key):
+        with suppress(OSError, SyntaxError, ValueError):
+            lines, _ = inspect.findsource(key)
+            lambdas = [node for node in ast.walk(ast.parse("".join(lines))) if isinstance(node, ast.Lambda)]
+            [definition] = [node for node in lambdas if node.lineno == key.__code__.co_firstlineno]
+            return ast.unparse(definition)
+    return Declaration.key_source
+
+
+def _quote(value: object) -> str:
+    return json.dumps(value, ensure_ascii=False) if value else ""
 
 
 def _are_names(names: tuple[object, ...]) -> bool:

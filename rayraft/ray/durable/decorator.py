@@ -7,6 +7,7 @@ those that later subclasses and decorators add.
 
 from __future__ import annotations
 
+import dataclasses
 import inspect
 import types
 from collections.abc import Callable, Iterable
@@ -14,7 +15,7 @@ from typing import Any, TypeVar
 
 from rayraft.errors import BadCall, BadConfiguration
 from rayraft.ray.durable import hosting, methods
-from rayraft.ray.durable.declaration import DECLARATION_ATTRIBUTE, USAGE, Declaration
+from rayraft.ray.durable.declaration import DECLARATION_ATTRIBUTE, USAGE, Declaration, source_of_key
 
 Class = TypeVar("Class", bound=type)
 
@@ -28,24 +29,25 @@ def durable(
     save_every: float | None = None,
     allow_changed_args: bool = False,
 ) -> Callable[[Class], Class]:
-    """Make a Ray actor keep the named attributes through restarts, and from one Ray cluster to the next.
+    """Make a Ray actor keep its attributes through restarts, and from one Ray cluster to the next.
 
     ```python
     @ray.remote(max_restarts=-1, max_task_retries=-1)
-    @rayraft.durable("jobs", "step", store="actors")
+    @rayraft.durable(store="actors", transient=["connection"])
     class Scheduler: ...
     ```
 
-    When a call ends, the attributes are pickled. If they have changed, they are committed to the store before the
-    caller gets the result or the exception. If Ray retries such a call, it gets the stored result and does not run
-    again. When the actor starts, ``__init__`` runs as always. If there is a stored state, it then replaces the
-    attributes, and the method ``__rayraft_restored__`` runs if the class has it.
+    When a call ends, the attributes are pickled. What has changed is committed to the store before the caller gets the
+    result or the exception. If Ray retries such a call, it gets the stored result and does not run again. When the
+    actor starts, ``__init__`` runs as always. If there is a stored state, it then replaces the attributes, and the
+    method ``__rayraft_restored__`` runs if the class has it.
 
-    A method marked with `query` is not followed by a save. An instance that is neither a Ray actor nor a Serve replica
-    saves nothing, and needs no store.
+    An instance that is neither a Ray actor nor a Serve replica saves nothing, and needs no store.
 
     Args:
-        attributes: The names of the attributes or properties to save.
+        attributes: The names of the attributes or properties to save. Without names, all attributes are saved. With
+            names, the actor is refused unless each other attribute is transient, a lock, or an immutable value that no
+            call rebinds.
         store: The name of a running `KeyValue` or `DiskKeyValue`. Many actors can share one.
         key: What identifies this actor's state: a string, or a function of ``self`` that is called after ``__init__``.
             Defaults to the actor's namespace and name.
@@ -60,7 +62,17 @@ def durable(
     """
     is_collection = isinstance(transient, Iterable) and not isinstance(transient, str)
     transient_names: tuple[Any, ...] = tuple(transient) if is_collection else (transient,)
-    declaration = Declaration(attributes, store, key, lock, transient_names, save_every, allow_changed_args)
+    declaration = Declaration(
+        attributes=attributes,
+        store=store,
+        key=key,
+        lock=lock,
+        transient=transient_names,
+        save_every=save_every,
+        allow_changed_args=allow_changed_args,
+        saves_all=not attributes,
+        key_source=source_of_key(key),
+    )
     declaration.check_arguments()
 
     def decorate(cls: Class) -> Class:
@@ -81,7 +93,8 @@ def save(actor: object) -> None:
     """Save a durable actor's state now, and return once it is committed. Call it as ``rayraft.save(self)``.
 
     Use this in a background thread or task, whose changes are otherwise saved only with the next call, or in the middle
-    of a long method. It does nothing in ``__init__``, and in an instance that is not an actor.
+    of a long method. It does nothing in an instance that is not an actor, and until a new actor has started, since the
+    start ends with a save.
 
     Raises:
         BadCall: The class is not durable, or an attribute cannot be pickled.
@@ -98,14 +111,19 @@ def _with_inherited_attributes(declaration: Declaration, cls: type) -> Declarati
     """A subclass that is decorated again adds to what its bases save, because it inherits their methods."""
     inherited = [vars(base)[DECLARATION_ATTRIBUTE] for base in cls.__mro__ if DECLARATION_ATTRIBUTE in vars(base)]
     declarations = [declaration, *inherited]
-    return Declaration(
-        attributes=tuple(dict.fromkeys(name for each in declarations for name in each.attributes)),
-        store=declaration.store,
-        key=next((each.key for each in declarations if each.key is not None), None),
+    is_saved: dict[str, bool] = {}  # the nearest class that mentions an attribute decides
+    for each in declarations:
+        for name in (*each.attributes, *each.transient):
+            is_saved.setdefault(name, name in each.attributes)
+    with_key = next((each for each in declarations if each.key is not None), declaration)
+    return dataclasses.replace(
+        declaration,
+        attributes=tuple(name for name in is_saved if is_saved[name]),
+        transient=tuple(name for name in is_saved if not is_saved[name]),
+        saves_all=any(each.saves_all for each in declarations),
+        key=with_key.key,
+        key_source=with_key.key_source,
         lock=next((each.lock for each in declarations if each.lock is not None), None),
-        transient=tuple(dict.fromkeys(name for each in declarations for name in each.transient)),
-        save_every=declaration.save_every,
-        allow_changed_args=declaration.allow_changed_args,
     )
 
 

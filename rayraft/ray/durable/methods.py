@@ -45,6 +45,8 @@ def wrappers_for(cls: type, *, is_actor: bool) -> dict[str, Any]:
     members: dict[str, Any] = {_WRAPPED_FLAG: True, "__init__": _wrap_constructor(cls, is_actor)}
     for name in dir(cls):
         member = inspect.getattr_static(cls, name, None)
+        if name.endswith("_extra_state") and getattr(member, "__module__", "") == "torch.nn.modules.module":
+            continue  # a Module would take the wrapper for an override, and `state_dict` would fail
         if inspect.isfunction(member) and _may_be_called_remotely(name, is_actor):
             members[name] = _wrap_method(member, _is_query(cls, name, member))
     if hosting.is_asgi_app(cls):
@@ -159,14 +161,14 @@ def _wrap_constructor(cls: type, is_actor: bool) -> Method:
     script_classes = ScriptClasses()
 
     def construct(self: Any, /, *args: Any, **kwargs: Any) -> None:
-        with inside_call():
+        with inside_call(), loading.constructing(self, constructor, args, kwargs) as construction:
             constructor(self, *args, **kwargs)
-            start_keeping(self, is_actor, script_classes, (constructor, args, kwargs))
+            start_keeping(self, is_actor, script_classes, construction)
 
     async def construct_async(self: Any, /, *args: Any, **kwargs: Any) -> None:
-        with inside_call():
+        with inside_call(), loading.constructing(self, constructor, args, kwargs) as construction:
             await constructor(self, *args, **kwargs)
-            start_keeping(self, is_actor, script_classes, (constructor, args, kwargs))
+            start_keeping(self, is_actor, script_classes, construction)
 
     if constructor is object.__init__:
         constructor = _take_no_arguments

@@ -57,7 +57,7 @@ def get_or_error(call, error):
 
 
 @ray.remote(**RESTARTING)
-@rayraft.durable("checkpoint", store="actors")
+@rayraft.durable(store="actors")
 class CheckpointStore:
     def __init__(self, directory):
         self.path = directory / "model.checkpoint"
@@ -91,7 +91,7 @@ def call_checkpoint_store(store, number, directory):
 
 
 @ray.remote(**RESTARTING)
-@rayraft.durable("epoch", "order", store="actors")
+@rayraft.durable("epoch", "order", store="actors", transient=["rows"])
 class DatasetCursor:
     def __init__(self, directory):
         self.rows = (directory / "dataset.txt").read_text().split()
@@ -150,7 +150,7 @@ def call_cache(cache, number, directory):
 
 
 @ray.remote(**RESTARTING)
-@rayraft.durable("grants", "next_at", store="actors")
+@rayraft.durable(store="actors", transient=["granted"])
 class RateLimiter:
     def __init__(self, directory):
         self.grants = {}
@@ -243,7 +243,7 @@ def call_curriculum(curriculum, number, directory):
 
 
 @ray.remote(**RESTARTING, concurrency_groups={"write": 1, "read": 4})
-@rayraft.durable("states", "results", "cache", store="actors")
+@rayraft.durable(store="actors")
 class TaskStore:
     def __init__(self, directory):
         self.states = {}
@@ -298,7 +298,7 @@ def read_when_present(path):
 
 
 @ray.remote(**RESTARTING)
-@rayraft.durable("jobs", store="actors", lock="lock")
+@rayraft.durable("jobs", store="actors", lock="lock", transient=["stopping", "thread"])
 class JobManager:
     def __init__(self, directory):
         self.directory = directory

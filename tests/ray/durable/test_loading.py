@@ -18,7 +18,7 @@ from tests.ray.durable.support import ProcessEnded
 
 
 def counter_class(*names, **options):
-    @rayraft.durable(*names or ["total"], store="actors", **options)
+    @rayraft.durable(*names or ["total"], store="actors", transient={"calls"} - {*names}, **options)
     class Counter:
         def __init__(self, label=""):
             self.label = label
@@ -71,7 +71,7 @@ def test_a_new_attribute_keeps_its_initial_value_and_a_dropped_one_stays_stored(
     other = fake.start(counter_class("calls"))
     assert (other.total, other.calls) == (0, 0)
     assert "They stay stored: total" in caplog.text
-    fake.call(other.add)
+    fake.call(other.add, 0)
     both = fake.start(counter_class("total", "calls"))
     assert (both.total, both.calls) == (5, 1)
 
@@ -204,7 +204,6 @@ def test_a_state_that_cannot_be_loaded_stops_the_new_actor_and_not_the_old(fake,
 @pytest.mark.parametrize(
     ("attributes", "options", "message"),
     [
-        ((), {"store": "actors"}, "names of the attributes"),
         ((object,), {"store": "actors"}, "names of the attributes"),
         ((["a", "b"],), {"store": "actors"}, "names of the attributes"),
         (("a",), {}, "needs store="),

@@ -119,7 +119,7 @@ def test_a_synchronous_actor(create, store):
 
 
 def make_gate():
-    @rayraft.durable("entered", store="durable-store", key="gate")
+    @rayraft.durable("entered", store="durable-store", key="gate", transient=["task"])
     class Gate:
         def __init__(self):
             self.entered = []

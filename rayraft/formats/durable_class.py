@@ -1,0 +1,11 @@
+"""The class of a durable actor's state from 1.3.0, which only the description of its owner names."""
+
+from __future__ import annotations
+
+import re
+
+
+def class_in_description(description: str) -> str:
+    """Return the name of the class, without its module, or "" if there is none."""
+    match = re.match(r"the (\w+) actor \w+ \(process ", description)
+    return match[1] if match else ""
