@@ -29,6 +29,7 @@ from rayraft.cli.common import (
     plural,
 )
 from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOption, connected
+from rayraft.cli.durable_actors import delete_actor
 from rayraft.cli.stdout import print_data
 from rayraft.client.config import check_timeout
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle, group_of
@@ -166,6 +167,7 @@ def delete(
     name: NameOrUrlArgument,
     key: KeyArgument,
     prefix: Annotated[bool, flag("--prefix", help="Delete every key that starts with KEY. Not atomic.")] = False,
+    actor: Annotated[bool, flag("--actor", help="Delete the state of the durable actor whose name is KEY.")] = False,
     fence: FencingTokenOption = None,
     as_json: JsonFlag = False,
     timeout: CallTimeoutOption = DEFAULT_TIMEOUT_S,
@@ -173,15 +175,23 @@ def delete(
     token_file: TokenFileOption = None,
     ca_file: CaFileOption = None,
 ) -> None:
-    """Delete a key from a KeyValue.
+    """Delete a key, or a durable actor's state, from a KeyValue.
 
-    Prints the number of deleted keys. A missing key is not an error.
+    Prints the number of deleted keys or states. A missing key is not an error, but an unknown actor is. A running actor
+    whose state is deleted answers no more calls.
     """
+    if prefix and actor:
+        raise BadConfiguration("--prefix and --actor give KEY different meanings: use one of them")
     if prefix and not key:  # usually an unset shell variable
         raise BadConfiguration("--prefix with an empty KEY would delete every key: give at least one character")
     with _connected_handle(name, address, token_file, ca_file, timeout, fence) as handle:
         _require_key_value_store(handle)
-        deleted = _delete_prefix(handle, key) if prefix else int(_invoke_method(handle, "delete", key))
+        if actor:
+            deleted = delete_actor(handle, key)
+        elif prefix:
+            deleted = _delete_prefix(handle, key)
+        else:
+            deleted = int(_invoke_method(handle, "delete", key))
     print_data(format_json({"deleted": deleted}) if as_json else str(deleted))
 
 

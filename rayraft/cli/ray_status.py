@@ -7,6 +7,8 @@ from collections.abc import Mapping
 import typer
 
 from rayraft.cli.common import HELP_PANEL_ESSENTIALS, JsonFlag, RayAddressOption, command, print_json, print_table
+from rayraft.cli.durable_actors import LISTING_TIMEOUT_SECONDS, with_durable_actors
+from rayraft.connecting import connect
 from rayraft.errors import BadConfiguration
 from rayraft.ray.admin.actors import map_concurrently
 from rayraft.ray.admin.cluster import Cluster, find_cluster
@@ -37,26 +39,35 @@ def list_(address: RayAddressOption = None, as_json: JsonFlag = False) -> None:
 
 def fetch_status(name: str, address: str | None) -> ObjectStatus:
     with ray_session(address, local=False):
-        groups = groups_of(name)
-        if len(groups) > 1:
-            shards = ShardedCluster(name).table().groups
-            clusters = {group: find_cluster(group) for group in groups}
-            statuses = {group: GroupStatus(cluster.status()) for group, cluster in clusters.items()}
-            answers = dict(zip(groups, map_concurrently(Cluster.supervision, clusters.values()), strict=True))
-            by_shard = {group: each for group, each in answers.items() if isinstance(each, Supervision)}
-            located = {group: locate_group(clusters[group].name, statuses[group], answers[group]) for group in groups}
-            machines = _machine_status(name, located, shards)
-            warnings = _zone_failure_warnings(statuses) + machines.colocation_warnings()
-            return ObjectStatus(name, statuses, shards, answers[groups[0]], warnings, machines, by_shard)
-        cluster = find_cluster(groups[0])
-        statuses = {name: GroupStatus(cluster.status())}
-        warnings, supervision = _zone_failure_warnings(statuses), cluster.supervision()
-        shards = 1 if is_shard(name) else cluster._shard_count
-        if shards > 1:
-            warnings.append(f"only the first of the {shards} shards of {name} is running")
-        machines = _machine_status(name, {name: locate_group(cluster.name, statuses[name], supervision)}, shards)
-        warnings += machines.colocation_warnings()
-        return ObjectStatus(name, statuses, 1, supervision, warnings, machines)
+        found = _fetch_groups(name)
+        return (
+            found
+            if is_shard(name)
+            else with_durable_actors(found, lambda: connect(name, timeout=LISTING_TIMEOUT_SECONDS))
+        )
+
+
+def _fetch_groups(name: str) -> ObjectStatus:
+    groups = groups_of(name)
+    if len(groups) > 1:
+        shards = ShardedCluster(name).table().groups
+        clusters = {group: find_cluster(group) for group in groups}
+        statuses = {group: GroupStatus(cluster.status()) for group, cluster in clusters.items()}
+        answers = dict(zip(groups, map_concurrently(Cluster.supervision, clusters.values()), strict=True))
+        by_shard = {group: each for group, each in answers.items() if isinstance(each, Supervision)}
+        located = {group: locate_group(clusters[group].name, statuses[group], answers[group]) for group in groups}
+        machines = _machine_status(name, located, shards)
+        warnings = _zone_failure_warnings(statuses) + machines.colocation_warnings()
+        return ObjectStatus(name, statuses, shards, answers[groups[0]], warnings, machines, by_shard)
+    cluster = find_cluster(groups[0])
+    statuses = {name: GroupStatus(cluster.status())}
+    warnings, supervision = _zone_failure_warnings(statuses), cluster.supervision()
+    shards = 1 if is_shard(name) else cluster._shard_count
+    if shards > 1:
+        warnings.append(f"only the first of the {shards} shards of {name} is running")
+    machines = _machine_status(name, {name: locate_group(cluster.name, statuses[name], supervision)}, shards)
+    warnings += machines.colocation_warnings()
+    return ObjectStatus(name, statuses, 1, supervision, warnings, machines)
 
 
 def _machine_status(name: str, groups: Mapping[str, GroupOnMachines], shards: int) -> MachineStatus:

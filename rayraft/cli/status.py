@@ -18,6 +18,7 @@ from rayraft.cli.common import (
     stdout_console,
 )
 from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOption, connected, uses_gateway
+from rayraft.cli.durable_actors import print_actors, with_durable_actors
 from rayraft.client.handle import Handle
 from rayraft.gateway.url import parse_url
 from rayraft.machine.sharding.reshard_request import RUNNING
@@ -53,7 +54,8 @@ def status(
 
     Prints tables for membership, the log and the processes, then the state of the archive and of an unfinished reshard,
     and one line per problem. Lines that start with "supervisor" come from the actor that replaces lost nodes, and show
-    what it is doing. For a sharded object, it prints one row per shard instead, with its number of keys.
+    what it is doing. For a sharded object, it prints one row per shard instead, with its number of keys. For a
+    store of durable actors, it lists each actor with the size of its state and the time of its last save.
 
     It also shows draining and lost machines, and says for each machine whether it may be switched off. That answer
     covers only this object: other groups may use the same machine.
@@ -95,11 +97,12 @@ def _fetch_through_gateway(handle: Handle) -> ObjectStatus:
         for part, group in groups.items()
     }
     machines = MachineStatus(handle.name, located, lambda label: None)
-    return ObjectStatus(handle.name, groups, shards, NO_SUPERVISION_BY_URL, [], machines)
+    found = ObjectStatus(handle.name, groups, shards, NO_SUPERVISION_BY_URL, [], machines)
+    return with_durable_actors(found, lambda: handle)
 
 
 def _show_group(found: ObjectStatus, as_json: bool) -> None:
-    name, groups, _, supervision, warnings, machines, _ = found
+    name, groups, _, supervision, warnings, machines, _, actors = found
     [(part, group)] = groups.items()
     if as_json:
         print_json(
@@ -110,6 +113,7 @@ def _show_group(found: ObjectStatus, as_json: bool) -> None:
                 "keys": group.keys,
                 "reshard": group.reshard,
                 "supervisor": _supervisor_json(supervision),
+                "durable_actors": actors,
                 "warnings": warnings,
                 **machines.to_json(),
             }
@@ -117,6 +121,7 @@ def _show_group(found: ObjectStatus, as_json: bool) -> None:
         return
     for title, columns in ((f"group {name}", MEMBER_COLUMNS), ("log", LOG_COLUMNS), ("processes", PROCESS_COLUMNS)):
         make_console().print(group.node_table(title, columns))
+    print_actors(actors)
     for line in (*group.disk_state_lines(), *group.archive_lines(), *group.reshard_lines(), *group.problem_lines()):
         stdout_console.print(line)
     _print_warnings(warnings)
@@ -132,7 +137,7 @@ def _supervisor_json(supervision: SupervisorAnswer) -> Any:
 
 def _show_sharded_object(found: ObjectStatus, as_json: bool, locate: Callable[[str], str]) -> None:
     """Show one line per shard of a sharded object. ``locate`` turns a shard's name into an argument of this command."""
-    name, groups, shards, supervision, warnings, machines, by_shard = found
+    name, groups, shards, supervision, warnings, machines, by_shard, actors = found
     first = next(iter(groups.values()))
     shards = max(shards, reshard["shards"]) if (reshard := first.reshard) and reshard["state"] == RUNNING else shards
     if as_json:
@@ -144,12 +149,14 @@ def _show_sharded_object(found: ObjectStatus, as_json: bool, locate: Callable[[s
                 "keys": {part: group.keys for part, group in groups.items()},
                 "reshard": reshard,
                 "supervisor": msgspec.to_builtins(dict(by_shard)) or _supervisor_json(supervision),
+                "durable_actors": actors,
                 "warnings": warnings,
                 **machines.to_json(),
             }
         )
         return
     make_console().print(shard_table(name, groups, shards))
+    print_actors(actors)
     for text in first.reshard_lines():
         stdout_console.print(text)
     for part, group in groups.items():

@@ -29,9 +29,9 @@ def ui(
 ) -> None:
     """Serve a live web UI for all groups until Ctrl-C.
 
-    Shows nodes, throughput, latency, events, locks, queues and workflow runs, and lets you retry or drop failed jobs.
-    The server listens on the loopback address, so it is reachable by all users of this machine and by no one else. From
-    another machine, forward the port: ssh -L 7800:localhost:7800 HOST
+    Shows nodes, throughput, latency, events, durable actors, locks, queues and workflow runs, and lets you retry or
+    drop failed jobs. The server listens on the loopback address, so it is reachable by all users of this machine and by
+    no one else. From another machine, forward the port: ssh -L 7800:localhost:7800 HOST
     """
     with ray_session(address, local=False):
         groups = ClusterPoller()

@@ -13,6 +13,7 @@ from contextlib import suppress
 from functools import cache, partial
 from typing import Any, Final
 
+from rayraft.cli.durable_actors import LISTING_TIMEOUT_SECONDS, actor_rows, is_available_store
 from rayraft.cli.flows import describe_omitted_runs, recent_runs
 from rayraft.cli.jobs import format_job_id, list_failed_jobs, retry_or_drop
 from rayraft.cli.run_report import RunReport, RunRow
@@ -25,7 +26,7 @@ from rayraft.client.trace import SPAN_LABELS
 from rayraft.connecting import connect
 from rayraft.coordination.coordinator_check import is_coordinator, is_current_coordinator
 from rayraft.coordination.payloads import read_overview
-from rayraft.errors import BadConfiguration, NoSuchGroup
+from rayraft.errors import BadConfiguration, NoSuchGroup, RayraftError
 from rayraft.machine.coordination.runs import CANCELLED, DONE
 from rayraft.machine.wire.spans import FOLLOWER_SPANS, LEADER_SPANS, LeaderSteps
 from rayraft.ray.admin.actors import call_all
@@ -34,8 +35,9 @@ from rayraft.ray.admin.events import fetch_events
 from rayraft.ray.admin.group_status import GroupStatus, NodeTraffic
 from rayraft.ray.admin.machine_lookup import locate_group, machines_labelled
 from rayraft.ray.admin.machine_status import NOT_ASKED, GroupOnMachines, SupervisorAnswer
-from rayraft.ray.discovery.names import display_name, find_nodes, list_groups, resolve_group
+from rayraft.ray.discovery.names import display_name, find_nodes, list_groups, object_name_of, resolve_group
 from rayraft.ray.spec import NodeReport
+from rayraft.sharding.handle import ShardedHandle
 from rayraft.workflows.flow import Flow
 from rayraft.workflows.flows import STATES, Flows
 
@@ -43,6 +45,7 @@ NODE_REPORT_INTERVAL_SECONDS = 0.25  # interval between a node's reports
 MAX_REPORT_AGE_SECONDS = 1.0  # a node whose last report is older is shown as unreachable
 POLL_INTERVAL_SECONDS = 1.0  # interval between chart points, and between polls of groups, members and events
 COORDINATOR_POLL_INTERVAL_SECONDS = 2.0  # interval between polls of locks, queues and other primitives
+ACTORS_POLL_INTERVAL_SECONDS = 5.0  # interval between listings of durable actors
 ACTION_TIMEOUT_SECONDS = 10.0  # timeout for an action
 STOP_TIMEOUT_SECONDS = 5.0
 MAX_CHART_POINTS = 300
@@ -75,10 +78,12 @@ class ClusterPoller:
         self._groups: dict[str, GroupPoller] = {}
         self._error = "loading groups from Ray"
         self._machine_fields: dict[str, dict[str, Any]] = {}  # by the name of an entry
+        self._actor_fields: dict[str, dict[str, Any]] = {}  # by the name of a store
 
     def start(self) -> None:
         _start_poller(self._poll_groups, POLL_INTERVAL_SECONDS, self._stopped, lambda: True)
         _start_poller(self._poll_machines, POLL_INTERVAL_SECONDS, self._stopped, lambda: True)
+        _start_poller(self._poll_durable_actors, ACTORS_POLL_INTERVAL_SECONDS, self._stopped, lambda: True)
 
     def stop(self) -> None:
         """Stop polling and join the threads, for at most `STOP_TIMEOUT_SECONDS` in case one is blocked on a node.
@@ -110,9 +115,21 @@ class ClusterPoller:
         for name, group in groups.items():
             group.has_leaving_machine = bool(self._machine_fields[display_name(groups, name)]["leaving"])
 
+    def _poll_durable_actors(self) -> None:
+        groups = self._groups.copy()
+        objects: dict[str, list[GroupStatus]] = {}
+        for name, group in groups.items():
+            objects.setdefault(object_name_of(name), []).append(group.status())
+        self._actor_fields = {name: fields for name, fields in self._actor_fields.items() if name in objects}
+        for name, statuses in objects.items():
+            if is_available_store(statuses):
+                with suppress(RayraftError):  # the page keeps the last listing, with its time
+                    self._actor_fields[name] = _fetch_durable_actors(name)
+
     def state(self) -> dict[str, Any]:
         groups = with_sharded_objects([group.state() for group in self._groups.copy().values()])
         entries = [entry | self._machine_fields.get(entry["name"], {}) for entry in groups]
+        entries = [entry | self._actor_fields.get(entry["name"], {}) for entry in entries]
         return {"time": time.time(), "error": self._error, "groups": entries}
 
     def apply_action(self, action: JobAction | CancelAction) -> str:
@@ -188,7 +205,7 @@ class GroupPoller:
             answer = error
         self._reports[node] = time.monotonic(), answer
 
-    def _status(self) -> GroupStatus:
+    def status(self) -> GroupStatus:
         """Return the status from the latest reports. A node with a stale report counts as unreachable."""
         now = time.monotonic()
         reports = {
@@ -199,7 +216,7 @@ class GroupPoller:
         return GroupStatus(reports, now)
 
     def _add_chart_point(self) -> None:
-        before, now = self._previous_status, self._status()
+        before, now = self._previous_status, self.status()
         self._previous_status = now
         traffic = now.traffic(before, now.leader) or NO_TRAFFIC
         self._chart_points.append([time.time(), *(None if math.isnan(value) else value for value in traffic)])
@@ -215,7 +232,7 @@ class GroupPoller:
             self._supervision = NOT_ASKED
 
     def locate(self) -> GroupOnMachines:
-        return locate_group(self.name, self._status(), self._supervision)
+        return locate_group(self.name, self.status(), self._supervision)
 
     def _poll_coordinator_state(self) -> None:
         if self.coordinator is None:
@@ -229,7 +246,7 @@ class GroupPoller:
         self.coordinator_state = _fetch_coordinator_state(self.coordinator)
 
     def state(self) -> dict[str, Any]:
-        now = self._status()
+        now = self.status()
         return {
             "name": self.name,
             "leader": now.leader,
@@ -247,6 +264,14 @@ class GroupPoller:
             "events": self._events,
             **self.coordinator_state,
         }
+
+
+def _fetch_durable_actors(store: str) -> dict[str, Any]:
+    handle: Handle = connect(store, timeout=LISTING_TIMEOUT_SECONDS)
+    if not isinstance(handle, ShardedHandle):  # which has no reads that the charts leave out
+        handle = Handle(provider_of(handle), group_of(handle), LISTING_TIMEOUT_SECONDS, MONITORING_READS)
+    actors = actor_rows(handle)
+    return {"actors": actors[:MAX_ITEMS_PER_LIST], "actor_count": len(actors), "actors_at": time.time()}
 
 
 def _fetch_coordinator_state(handle: Handle) -> dict[str, Any]:

@@ -247,6 +247,7 @@ class ObjectStatus(NamedTuple):
     warnings: list[str]
     machines: MachineStatus
     shard_supervision: Mapping[str, Supervision] = MappingProxyType({})  # for each shard that the supervisor reports on
+    durable_actors: Sequence[Mapping[str, Any]] = ()  # if the object is their store
 
 
 def _machine_label(groups: Collection[GroupOnMachines]) -> str:
