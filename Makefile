@@ -104,7 +104,7 @@ soak-bench: $(STAMP)
 		--offered 0.5 --value-sizes 1024 --group-sizes 1,3 --memory-commands 80 --shards 2
 	$(TINY_BENCH) --nodes 1 --only snapshots,growth,large-calls,sharding,reshard \
 		--shards 2 --snapshot-keys 1000 --growth-records 1200 --array-mb 0.1 --pushes 2
-	$(TINY_BENCH) --nodes 1 --only peers,steady-state,gateway,workers,handles,slow-disk,queue,durable
+	$(TINY_BENCH) --nodes 1 --only peers,steady-state,gateway,workers,handles,slow-disk,queue,durable --state-mb 10
 	$(TINY_BENCH) --only recovery,archive,coordination,workflows,disk \
 		--kills 1 --recovery-commands 100 --archive-gb 0.001 --archive-records 100 --runs 5 --disk-gb 0.002
 	$(BIN)/rayraft bench --only network,locality --machines 4 --delay-ms 5 --seconds 0.3 --records 1000

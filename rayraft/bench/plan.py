@@ -188,6 +188,9 @@ class Plan:
     array_mb: float = option(44, "Size of the array, in megabytes.", least=0.001)
     pushes: int = option(10, "Number of pushes and of pulls.", least=2)
     growth_records: int = option(2_000_000, "Number of records to add.", least=1)
+    state_mb: float = option(
+        1000, "Size of the largest state, in megabytes. The other large states are fractions of it.", least=1
+    )
     archive_label: str = ""  # describes `archive` if the benchmark has started its server
     node_counts: tuple[int, ...] = ()  # the group sizes if `nodes` was given as a list; `nodes` is then the first
     group_pipes: bool = True  # whether the `group-size` section also measures the replicated write baseline

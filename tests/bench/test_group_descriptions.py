@@ -199,7 +199,7 @@ def test_write_amplification_excludes_the_warm_up(ray_cluster: None, monkeypatch
         return result
 
     monkeypatch.setattr("rayraft.bench.plan.run_load", counting)
-    monkeypatch.setattr("rayraft.bench.sections.memory._bytes_written", lambda _: {1: 7 * sum(commands)})
+    monkeypatch.setattr("rayraft.bench.sections.memory.bytes_written", lambda _: {1: 7 * sum(commands)})
     report = rayraft.benchmark(
         "write-amplification", nodes=1, records=2000, seconds=0.4, warmup=0.1, batch=10, outstanding=20
     )

@@ -20,7 +20,7 @@ from rayraft.bench.sections.memory import idle, memory, write_amplification
 from rayraft.bench.sections.network import network
 from rayraft.bench.sections.peer_comparison import peers
 from rayraft.bench.sections.processes import processes
-from rayraft.bench.sections.programs.durable_actors import durable
+from rayraft.bench.sections.programs.durable.section import durable
 from rayraft.bench.sections.programs.growth import growth
 from rayraft.bench.sections.programs.handles import handles
 from rayraft.bench.sections.programs.large_calls import large_calls
@@ -100,7 +100,7 @@ SECTIONS_BY_TOPIC: Final[dict[str, tuple[Section, ...]]] = {
         Section(large_calls, f"{_GROUP} seed warmup array_mb pushes"),
         Section(growth, f"{_GROUP} warmup growth_records"),
         Section(queue, f"{_GROUP} seconds warmup"),
-        Section(durable, f"{_GROUP} seconds warmup"),
+        Section(durable, f"{_GROUP} seconds warmup state_mb"),
     ),
     "Failures and recovery": (
         Section(failover, f"{_STORE} kills", kills_nodes=True),

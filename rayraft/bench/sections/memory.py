@@ -103,10 +103,10 @@ def write_amplification(plan: Plan, stage: ProgressDisplay) -> Results:
             load = target.put_only_load(style, width, plan.batch, seconds=plan.seconds / 2)
             target.warm_up(load)
             wait_until_caught_up(target.handle.cluster)
-            before = _bytes_written(target.handle)
+            before = bytes_written(target.handle)
             result = replace(target, warmup=0).run(f"Bytes written: {shape} puts", load)
             wait_until_caught_up(target.handle.cluster)
-            after = _bytes_written(target.handle)
+            after = bytes_written(target.handle)
             each = [
                 (after[node] - before[node]) / max(1, result.command_count) for node in before.keys() & after.keys()
             ]
@@ -125,7 +125,7 @@ def write_amplification(plan: Plan, stage: ProgressDisplay) -> Results:
     return Results(f"Disk bytes written per node for each {payload}-byte put", rows, details=details, intact=intact)
 
 
-def _bytes_written(handle: Handle) -> dict[int, int]:
+def bytes_written(handle: Handle) -> dict[int, int]:
     """Return the bytes that each node's process has written to disk, according to its kernel."""
     counts = {
         report.node_id: call_on_node_host(report, _bytes_written_by_process, report.pid)

@@ -74,6 +74,7 @@ METAVARS: Final = {
     "jitter_ms": "MS",
     "sync_delay_ms": "MS",
     "array_mb": "MB",
+    "state_mb": "MB",
     "etcd": "PATH",
     "archive": "URL",
     "archive_gb": "GB",

@@ -1,4 +1,4 @@
-"""The `durable` section: what `@rayraft.durable` costs a call, beside a plain actor and `as_actor`."""
+"""Calls of a durable actor with a state of small records, beside a plain actor and `as_actor`."""
 
 from __future__ import annotations
 
@@ -9,20 +9,18 @@ from typing import Any, Final
 import ray
 
 from rayraft.bench.harness.runner import compare_in_rounds
-from rayraft.bench.harness.table import Figures, latency_figures, paired_results
+from rayraft.bench.harness.table import Figures, paired_results
 from rayraft.bench.load.baselines import start_baseline_actor
-from rayraft.bench.load.loops import CallStats
 from rayraft.bench.peers.systems import RAYRAFT
 from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.report.metrics import rate_metric
 from rayraft.bench.report.results import Results
 from rayraft.bench.sections.programs.classes import AsyncBoard, Board
+from rayraft.bench.sections.programs.durable.calls import PLAIN_ACTOR, durable_subclass, median_figure, time_calls
 from rayraft.lab.stats import clock
-from rayraft.ray.durable.decorator import durable as make_durable
 from rayraft.ray.front_actor import as_actor
 
-PLAIN_ACTOR: Final = "plain actor"
 AS_ACTOR: Final = "as_actor"
 WRITE_SIZES: Final = (10, 1_000)  # records in the state
 QUERY_SIZE: Final = 10_000
@@ -38,18 +36,7 @@ FOOTNOTES: Final = (
 
 class Writer:
     def write(self, actor: Any, seconds: float) -> int:
-        return len(_time_calls(actor.retry, seconds))
-
-
-def _time_calls(method: Any, seconds: float) -> list[float]:
-    """Make blocking calls, at least one, and return their latencies."""
-    latencies: list[float] = []
-    deadline = clock() + seconds
-    while not latencies or clock() < deadline:
-        began = clock()
-        ray.get(method.remote())
-        latencies.append(clock() - began)
-    return latencies
+        return len(time_calls(actor.retry, seconds))
 
 
 @dataclass
@@ -65,11 +52,11 @@ class ActorLoads:
         each = seconds / LOADS
         figures = Figures()
         for size in WRITE_SIZES:
-            latencies = _time_calls(self.by_size[size].retry, each)
+            latencies = time_calls(self.by_size[size].retry, each)
             self.writes += len(latencies)
-            figures |= _median(latencies, f"write p50, {size:,} records", f"write_{size}")
-        latencies = _time_calls(self.by_size[QUERY_SIZE].tries, each)
-        figures |= _median(latencies, f"query p50, {QUERY_SIZE:,} records", f"query_{QUERY_SIZE}")
+            figures |= median_figure(latencies, f"write p50, {size:,} records", f"write_{size}")
+        latencies = time_calls(self.by_size[QUERY_SIZE].tries, each)
+        figures |= median_figure(latencies, f"query p50, {QUERY_SIZE:,} records", f"query_{QUERY_SIZE}")
         began = clock()
         count = sum(ray.get([writer.write.remote(self.concurrent, each) for writer in self.writers]))
         figures[f"writes, async, {CALLERS} callers"] = rate_metric("async.rate", count / (clock() - began))
@@ -81,13 +68,7 @@ class ActorLoads:
         return bool(sum(ray.get([actor.tries.remote() for actor in actors])) == self.writes)
 
 
-def _median(latencies: list[float], label: str, name: str) -> Figures:
-    calls = CallStats.from_latencies(latencies, sum(latencies), {})
-    return {label: latency_figures(calls, name=name + ".{}")["p50"]}
-
-
-def durable(plan: Plan, stage: ProgressDisplay) -> Results:
-    """Calls of a durable actor, beside a plain one and as_actor."""
+def small_states(plan: Plan, stage: ProgressDisplay) -> Results:
     sizes = (*WRITE_SIZES, QUERY_SIZE)
     with ExitStack() as stack:
         store = stack.enter_context(plan.start_group(stage))
@@ -98,8 +79,7 @@ def durable(plan: Plan, stage: ProgressDisplay) -> Results:
             return stack.enter_context(start_baseline_actor(cls, size, threads=threads))
 
         def durable_actor(cls: type, size: int) -> Any:
-            decorate = make_durable("jobs", store=store.name, key=f"{cls.__name__}-{size}")
-            return plain_actor(decorate(type(cls.__name__, (cls,), {})), size)
+            return plain_actor(durable_subclass(cls, store.name, size), size)
 
         def front_actor(cls: type, size: int) -> Any:
             actor = as_actor(stack.enter_context(plan.start_group(stage, cls, args=(size,))))
@@ -114,4 +94,4 @@ def durable(plan: Plan, stage: ProgressDisplay) -> Results:
         loads[AS_ACTOR] = ActorLoads(replicated, front_actor(AsyncBoard, ASYNC_SIZE), writers)
         rounds = compare_in_rounds(plan, stage, "Measuring", {name: load.run for name, load in loads.items()})
         is_intact = all(load.is_intact() for load in loads.values())
-    return paired_results("A durable actor", rounds, FOOTNOTES, is_intact)
+    return paired_results("", rounds, FOOTNOTES, is_intact)

@@ -1,0 +1,1 @@
+"""The `durable` section: what `@rayraft.durable` costs. `section.py` joins the parts."""
