@@ -13,6 +13,7 @@ import json
 import logging
 import sys
 import threading
+import time
 from collections.abc import Callable, Mapping
 from importlib.util import find_spec
 from typing import Any, BinaryIO, ParamSpec, TypeVar
@@ -30,6 +31,8 @@ CLIENT_SERVER_MODULE = "ray.util.client.server"  # only benchmarked, and reporte
 HEAD_SERVICE_METHOD = "/ray.rpc.NodeInfoGcsService/GetClusterId"  # tells the head's port from Ray Client's
 TESTED_VERSIONS = "ray>=2.54,<2.62"
 API_ERRORS = ImportError, AttributeError, TypeError, KeyError  # a name, a signature or a field has changed
+_REGISTRATION_TIMEOUT_S = 10.0
+_REGISTRATION_POLL_S = 0.005
 _attach_lock = threading.RLock()
 
 
@@ -244,6 +247,37 @@ def _unpin(reference: Any) -> None:
 
 
 @_private_api
+def owns_object(reference: Any) -> bool:
+    """Return whether this process has created an ObjectRef, whose object then dies with it."""
+    worker = _connected_worker()
+    return worker is not None and worker.worker_id in worker.core_worker.get_owner_address(reference)
+
+
+@_private_api
+def value_or_error(reference: Any, timeout_s: float) -> Any:
+    """Like `ray.get`, but return the error of a failed task as it is stored, and do not warn in an async actor."""
+    values, _ = ray._private.worker.global_worker.get_objects([reference], timeout_s, return_exceptions=True)
+    return values[0]
+
+
+@_private_api
+def dies_with_this_process(handle: Any) -> bool:
+    """Return whether this process has created an actor that is not detached. The public API needs the dashboard."""
+    from ray._private.state import state
+    from ray.core.generated import gcs_pb2
+
+    worker = _connected_worker()
+    if worker is None or worker.worker_id not in handle._serialization_helper()[0]:  # it has the owner's address
+        return False
+    deadline = time.monotonic() + _REGISTRATION_TIMEOUT_S
+    while (record := state._connect_and_get_accessor().get_actor_info(handle._actor_id)) is None:
+        if time.monotonic() > deadline:
+            return True
+        time.sleep(_REGISTRATION_POLL_S)  # Ray registers an actor without a name in the background
+    return not gcs_pb2.ActorTableData.FromString(record).is_detached
+
+
+@_private_api
 def _ray_pickle() -> Any:
     """Return Ray's copy of cloudpickle. Call it outside `_private_api`: a value can cause the same errors."""
     _require(ray.cloudpickle, "dump")
@@ -261,6 +295,23 @@ def classes_pickled_by_value() -> list[type]:
     """Return the classes of scripts that Ray has sent from this process or to it."""
     with ray.cloudpickle.cloudpickle._DYNAMIC_CLASS_TRACKER_LOCK:
         return list(ray.cloudpickle.cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS)
+
+
+@_private_api
+def id_of_class(cls: type) -> str | None:
+    """Return the ID under which Ray has sent or received a class of a script."""
+    return ray.cloudpickle.cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS.get(cls)  # type: ignore[no-any-return]
+
+
+@_private_api
+def class_with_id(class_id: str) -> type | None:
+    return ray.cloudpickle.cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(class_id)  # type: ignore[no-any-return]
+
+
+@_private_api
+def track_class(cls: type, class_id: str) -> None:
+    """Make Ray unpickle the class with this ID as ``cls``, unless it has one already."""
+    ray.cloudpickle.cloudpickle._lookup_class_or_track(class_id, cls)
 
 
 @_private_api

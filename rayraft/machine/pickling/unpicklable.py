@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import traceback
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from types import ModuleType
 from typing import Any, TypeAlias
 
 import cloudpickle
 
 from rayraft.machine.code.functions import closure_values, underlying_functions, used_globals
+from rayraft.machine.code.layout import attributes_of
 from rayraft.machine.pickling.by_value import pickle_with_visitor
 from rayraft.machine.pickling.locks import reduce_lock, replacement_for, saves_locks
 from rayraft.machine.pickling.recursion import dumping_state, is_recursion_error, nesting_depth
@@ -18,6 +20,7 @@ from rayraft.machine.pickling.state import added_attributes, object_state, state
 _GENERAL_ADVICE = (
     "Create it inside the method that needs it, or omit it in __getstate__ and recreate it in __setstate__"
 )
+_SCALAR_TYPE_IDS = frozenset(map(id, (bool, bytes, float, int, str, type(None))))
 _MAX_DEPTH = 20
 _MAX_KEY_CHARS = 40
 _MAX_ERROR_CHARS = 500
@@ -83,14 +86,37 @@ def explain_pickle_error(obj: Any, error: Exception) -> str:
 
 def explain_unpickle_error(cls: type, error: BaseException) -> str:
     """Explain that loading a pickled state of ``cls`` raised ``error``, and how to fix it."""
+    return (
+        f"the state of {cls.__name__} {describe_unpickle_error(error)}. Upgrade to a class in which that code is "
+        "corrected, or remove the value with a command that is not atomic"
+    )
+
+
+def describe_unpickle_error(error: BaseException) -> str:
+    """Return the part of a sentence that follows the name of a value."""
     functions = [frame.f_code.co_name for frame, _ in traceback.walk_tb(error.__traceback__)]
     hooks = [name for name in functions if name.startswith("__") and name != "__exit__"]
     where = f", in {hooks[-1]}" if hooks else ""
-    return (
-        f"the state of {cls.__name__} can be pickled but not unpickled ({type(error).__name__}: "
-        f"{error!s:.{_MAX_ERROR_CHARS}}{where}). Upgrade to a class in which that code is corrected, or remove the "
-        "value with a command that is not atomic"
-    )
+    return f"can be pickled but not unpickled ({type(error).__name__}: {error!s:.{_MAX_ERROR_CHARS}}{where})"
+
+
+def path_to(target: Any, attributes: Mapping[str, Any], owner: Any) -> tuple[str, str] | None:
+    """Return the attribute of ``owner`` that holds ``target``, and the shortest path, such as ``self.jobs[3].done``."""
+    seen = {id(owner)}
+    waiting = deque((name, f"self.{name}", value) for name, value in attributes.items())
+    while waiting:
+        attribute, path, value = waiting.popleft()
+        if value is target:
+            return attribute, path
+        if id(value) in seen or isinstance(value, (type, ModuleType)):
+            continue
+        seen.add(id(value))
+        steps = [(f".{name}", part) for name, part in attributes_of(value).items()]
+        if isinstance(value, (dict, list, tuple, set, deque)):
+            parts, write = _child_values(value)
+            steps += [(write(key), part) for key, part in parts if id(type(part)) not in _SCALAR_TYPE_IDS]
+        waiting += [(attribute, path[:_MAX_ERROR_CHARS] + step, part) for step, part in steps]
+    return None
 
 
 def _locate_unpicklable(attribute: str, value: Any, owner: type) -> tuple[str, str]:

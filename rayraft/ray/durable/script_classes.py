@@ -5,12 +5,18 @@ from __future__ import annotations
 import io
 import pickle
 import sys
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import Any
+from types import FunctionType
+from typing import Any, BinaryIO, NamedTuple
 
-from rayraft.machine.code.former_names import ModuleAndName
+from rayraft.errors import Unreadable
+from rayraft.formats.durable_methods import with_current_methods
+from rayraft.machine.code.former_names import ModuleAndName, classes_by_former_name, former_names
 from rayraft.machine.code.modules import MAIN_MODULE
+from rayraft.machine.pickling import cloudpickle_private
+from rayraft.machine.pickling.unpickling import ClassMappingUnpickler, Skeleton
 from rayraft.ray import private
 from rayraft.ray.durable.declaration import DECLARATION_ATTRIBUTE
 
@@ -18,27 +24,124 @@ MAX_CLASS_BYTES = 256 << 10  # a larger class drags the script's data along
 _is_collecting: ContextVar[bool] = ContextVar("rayraft_is_collecting_classes", default=False)
 
 
+class Identity(NamedTuple):
+    """What a state records about a class that it has by value. It is stored as a plain tuple."""
+
+    name: str | None = None  # qualified, such as "Job.State"; None in a state of rayraft 1.3
+    is_in_script: bool = False  # of the actor, as opposed to that of a caller
+    ray_id: str | None = None  # under which the class arrives in arguments
+
+
 class ScriptClasses:
     """A worker has the script's classes that the actor's code mentions. Others arrive only in the arguments of calls,
     which is after the state is loaded. So when Ray pickles this object with the actor's class, it takes them along.
     """
 
-    def __init__(self, pickles: dict[str, bytes] | None = None) -> None:
-        self._pickles = pickles  # by name; None in the script's own process
+    def __init__(
+        self,
+        pickles: dict[str, bytes] | None = None,
+        ray_ids: Mapping[str, str] = {},
+        renamed: Mapping[str, str] = {},
+    ) -> None:
+        self._pickles = pickles  # by qualified name; None in the script's own process
+        self._ray_ids = ray_ids  # by qualified name, which Ray does not send
+        self._names = {ray_id: name for name, ray_id in ray_ids.items()}
+        self._renamed = renamed  # qualified names, by former name with its module
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return ScriptClasses, (_pickle_script_classes() if self._pickles is None else self._pickles,)
+        if self._pickles is None:
+            return ScriptClasses, _collect_script_classes()
+        return ScriptClasses, (self._pickles, self._ray_ids, self._renamed)
 
-    def find(self, name: ModuleAndName) -> type | None:
-        received = [cls for cls in private.classes_pickled_by_value() if (cls.__module__, cls.__name__) == name]
-        if len(received) == 1:
-            return received[0]
-        module, class_name = name
-        if module != MAIN_MODULE or class_name not in (self._pickles or {}):
+    def identify(self, cls: type) -> tuple[Any, ...]:
+        """Return the fields of an `Identity`."""
+        ray_id = private.id_of_class(cls)
+        return self._names.get(ray_id or "") or _qualified_name(cls), ray_id in self._names, ray_id
+
+    def find_renamed(self, module: str, name: str) -> type | None:
+        outer, _, own = f"{module}.{name}".rpartition(".")
+        return classes_by_former_name.get((outer, own)) or self._from_script(self._renamed.get(f"{module}.{name}", ""))
+
+    def find(self, module: str, short_name: str, stored: Identity) -> type | None:
+        """Return None for a class that this actor knows only from its state. Raise Unreadable if it has lost one."""
+        name = stored.name or short_name
+        if (renamed := self.find_renamed(module, name)) is not None:
+            return renamed
+        received = [
+            cls
+            for cls in private.classes_pickled_by_value()
+            if (cls.__module__, cls.__name__) == (module, short_name)
+            and "__ray_actor_class__" not in vars(cls)
+            and stored.name in (None, self.identify(cls)[0])
+        ]
+        only = received[0] if len(received) == 1 else None
+        in_script = self._from_script(name) if module == MAIN_MODULE else None
+        if stored.name is None:
+            return only or in_script
+        found = in_script or private.class_with_id(stored.ray_id or "") or only
+        if found is None and stored.is_in_script and name not in self._ray_ids:
+            raise Unreadable(
+                f"the state has instances of {name}, which the actor's script no longer defines. Define it before the "
+                f'actor is created, or decorate its successor with @rayraft.renamed_from("{module}.{name}")'
+            )
+        return found
+
+    def _from_script(self, name: str) -> type | None:
+        if not name:
             return None
-        with suppress(Exception):  # the class needs a package that only the driver has
-            return pickle.loads((self._pickles or {})[class_name])  # type: ignore[no-any-return]
+        # Loading a class that is already here would replace its methods and their globals.
+        if (present := private.class_with_id(self._ray_ids.get(name, ""))) is not None:
+            return present
+        with suppress(Exception):  # the class was not sent, or needs a package that only the driver has
+            return pickle.loads((self._pickles or {})[name])  # type: ignore[no-any-return]
         return None
+
+
+class ScriptUnpickler(ClassMappingUnpickler):
+    """Loads an actor's values with the classes of the running code, and never changes those."""
+
+    def __init__(
+        self,
+        stream: BinaryIO,
+        substitutes: Mapping[ModuleAndName, Callable[..., Any]],
+        classes: ScriptClasses,
+        actor: Any,
+    ) -> None:
+        super().__init__(stream, lambda name: substitutes.get(name) or classes.find_renamed(*name))
+        self._classes = classes
+        self._actor = actor
+
+    def find_class(self, module: str, name: str) -> Any:
+        found = super().find_class(module, name)
+        return with_current_methods(found, self._actor) if name == "_builtin_type" else found
+
+    def _make_enum(
+        self, bases: Any, name: str, qualname: str, members: Any, module: str, class_id: Any, extra: Any
+    ) -> Any:
+        return super()._make_enum(bases, name, qualname, members, module, class_id, extra or (qualname,))
+
+    def _find_or_create(self, skeleton: Skeleton) -> Any:
+        stored = Identity(*skeleton.extra or ())
+        found = cloudpickle_private.tracked_class(skeleton.class_id)  # if this process has saved it
+        if found is None:
+            found = self._classes.find(*skeleton.name, stored)
+        if found is not None:
+            return found
+        made = self._create_class(skeleton)
+        made.__qualname__ = stored.name or made.__qualname__
+        if stored.ray_id is not None:  # so that the caller's next instances have the same class as the stored ones
+            private.track_class(made, stored.ray_id)
+        return made
+
+
+def _qualified_name(cls: type) -> str:
+    """Ray sends the qualified name of an enum and of a method, but not that of another class."""
+    if "." not in cls.__qualname__:
+        for member in vars(cls).values():
+            outer = member.__qualname__.rpartition(".")[0] if type(member) is FunctionType else ""
+            if outer.endswith(f".{cls.__name__}"):
+                return outer
+    return cls.__qualname__
 
 
 class _LimitedBuffer(io.BytesIO):
@@ -48,20 +151,40 @@ class _LimitedBuffer(io.BytesIO):
         return super().write(data)
 
 
-def _pickle_script_classes() -> dict[str, bytes]:
-    """Pickle each class on its own, so that a worker loads only those that it needs."""
+def _collect_script_classes() -> tuple[Any, ...]:
+    """Return the arguments of `ScriptClasses`. Each class has its own pickle, so a worker loads only what it needs."""
     if _is_collecting.get():  # a class refers to the actor's class
-        return {}
+        return ({},)
+    classes = dict(_script_classes())
     dump_class = private.class_dumper()
+    pickles = {}
     token = _is_collecting.set(True)
     try:
-        pickles = {}
-        for cls in [*vars(sys.modules[MAIN_MODULE]).values()]:
-            if isinstance(cls, type) and cls.__module__ == MAIN_MODULE and not hasattr(cls, DECLARATION_ATTRIBUTE):
+        for name, cls in classes.items():
+            if not hasattr(cls, DECLARATION_ATTRIBUTE):
                 with suppress(Exception):  # Ray could not send its instances either, or it is too large
                     buffer = _LimitedBuffer()
                     dump_class(cls, buffer)
-                    pickles[cls.__name__] = buffer.getvalue()
-        return pickles
+                    pickles[name] = buffer.getvalue()
     finally:
         _is_collecting.reset(token)
+    ray_ids = {name: ray_id for name, cls in classes.items() if (ray_id := private.id_of_class(cls))}
+    renamed = {".".join(former): name for name, cls in classes.items() for former in former_names([cls])}
+    return pickles, ray_ids, renamed
+
+
+def _script_classes() -> Iterator[tuple[str, type]]:
+    """Yield the script's classes, including nested ones, with the names that reach them."""
+    scopes: list[tuple[str, Any]] = [("", sys.modules[MAIN_MODULE])]
+    bound: list[tuple[str, type]] = []
+    for prefix, scope in scopes:  # grows during iteration
+        for name, value in [*vars(scope).items()]:
+            if isinstance(value, type) and value.__module__ == MAIN_MODULE:
+                bound.append((prefix + name, value))
+                if value.__qualname__ == prefix + name:
+                    scopes.append((f"{prefix}{name}.", value))
+    seen = set()
+    for name, cls in sorted(bound, key=lambda pair: pair[0] != pair[1].__qualname__):  # aliases come last
+        if id(cls) not in seen:
+            seen.add(id(cls))
+            yield name, cls

@@ -1,30 +1,49 @@
-"""Pickle a durable actor's state and results with the rules for a call's arguments, and three more types."""
+"""Pickle and load a durable actor's state and results, and refuse a state that a restart would not bring back."""
 
 from __future__ import annotations
 
 import io
-import logging
 import pickle
-from collections.abc import Callable, Mapping
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, BinaryIO
+from functools import partial
+from types import SimpleNamespace
+from typing import Any, BinaryIO, NamedTuple, cast
 
-import ray
-from ray.exceptions import RayTaskError
-
-from rayraft.errors import BadCall, Unreadable
-from rayraft.machine.code.former_names import ModuleAndName, classes_by_former_name
-from rayraft.machine.pickling.arguments import PICKLE_PROTOCOL, PLAIN_TYPES, ValuePickler
+from rayraft.errors import BadCall
+from rayraft.machine.pickling import out_of_band
+from rayraft.machine.pickling.arguments import PICKLE_PROTOCOL, PLAIN_TYPES
 from rayraft.machine.pickling.external_objects import Foreign, open_if_possible
-from rayraft.machine.pickling.unpickling import ClassMappingUnpickler
-from rayraft.ray import private
-from rayraft.ray.durable.declaration import DECLARATION_ATTRIBUTE
-from rayraft.ray.durable.script_classes import ScriptClasses
-from rayraft.ray.task_keys import ray_session_name
+from rayraft.machine.pickling.fidelity.fallback import load_with_fallback
+from rayraft.machine.pickling.fidelity.identity import Owner
+from rayraft.machine.pickling.fidelity.losses import Losses, not_rebuilt
+from rayraft.machine.pickling.fidelity.reducer import Reduce
+from rayraft.machine.pickling.out_of_band import Loaders, SplittingSink
+from rayraft.machine.pickling.recursion import is_recursion_error, save_to_bytes, with_deep_stack
+from rayraft.machine.pickling.unpicklable import describe_unpickle_error, path_to
+from rayraft.ray.durable import references
+from rayraft.ray.durable.reducers import Dump, Refused, Rules, load_method, the_actor
+from rayraft.ray.durable.references import Constants, References, load_reference, reduce_without_value
+from rayraft.ray.durable.script_classes import ScriptClasses, ScriptUnpickler
+from rayraft.ray.durable.trials import ActorStandIn, TouchedTheActor, Trials, load_method_in_trial
 
-log = logging.getLogger("rayraft")
-# The arguments of `load_reference`, by the ID of its stand-in. A stand-in dies with this process, so it is never saved.
-_lost_references: dict[bytes, tuple[str, bytes]] = {}
+_FIRST_ITEMS = ""  # a key beside the attributes; see `_with_first_items`
+_LONG_CONTAINER = 256
+_CONTAINERS = frozenset({id(list), id(dict), id(deque)})
+_REMEDY = (
+    "List the attribute in transient=, or omit the value in its holder's __getstate__. If threads change the state, "
+    "name their lock with lock="
+)
+
+
+class Findings(NamedTuple):
+    """What `Codec.check_loads` needs to know about a dump."""
+
+    values: Mapping[str, Any]
+    kinds: dict[int, type]
+    losses: Losses
+    constants: Constants
 
 
 @dataclass(frozen=True)
@@ -32,19 +51,11 @@ class Pickled:
     """A state, in the parts that are stored separately."""
 
     stream: bytes
-    # Views of the actor's live memory, valid until its code runs again. For a load, they must be writable.
+    # Views of the actor's live memory, which keep a bytearray from being resized. For a load, they must be writable.
     buffers: list[memoryview] = field(default_factory=list)
-    # Immutable values by stable name, so each is stored once. A function fetches the value.
+    # Immutable values by stable name, so each is stored once. A function fetches the value, and may raise BadCall.
     constants: Mapping[str, Callable[[], bytes]] = field(default_factory=dict)
-
-
-class _PicklerWithTable(ValuePickler):
-    def __init__(self, stream: BinaryIO, reducers: Mapping[type, Any]) -> None:
-        table: dict[type, Any] = {}  # a plain dict, because the pickler looks up every instance in it
-        for inherited in reversed(ValuePickler.dispatch_table.maps):
-            table.update(inherited)
-        self.dispatch_table = table | {**reducers}  # type: ignore[assignment, misc]
-        super().__init__(stream, PICKLE_PROTOCOL)
+    findings: Findings | None = field(default=None, compare=False, repr=False)
 
 
 class Codec:
@@ -53,99 +64,178 @@ class Codec:
     def __init__(self, actor: Any, script_classes: ScriptClasses) -> None:
         self._actor = actor
         self._script_classes = script_classes
-        self._reducers = {ray.ObjectRef: _reduce_reference, type(actor): self._reduce_actor}
-        self._substitutes: dict[ModuleAndName, Callable[..., Any]] = {
-            (__name__, the_actor.__name__): lambda: actor,
-            (Foreign.__module__, Foreign.__name__): open_if_possible,
-        }
+        self._rules = Rules(actor, script_classes)
+        self._references = References(self._dump_whole)
+        self._trials = Trials()
 
-    def _reduce_actor(self, instance: Any) -> Any:
-        return (the_actor, ()) if instance is self._actor else instance.__reduce_ex__(PICKLE_PROTOCOL)
+    # --- results ------------------------------------------------------------------------------------------------------
 
     def dumps(self, value: Any) -> bytes:
+        return self._dump_whole(value, reduce_without_value)
+
+    def dump_with_contents(self, value: Any) -> bytes:
+        """Like `dumps`, but include the values of finished ObjectRefs."""
+        return self._dump_whole(value, partial(self._references.reduce_nested, []))
+
+    def _dump_whole(self, value: Any, reduce_reference: Reduce) -> bytes:
         if type(value) in PLAIN_TYPES:
             return pickle.dumps(value, PICKLE_PROTOCOL)
-        stream = io.BytesIO()
-        _PicklerWithTable(stream, self._reducers).dump(value)
-        return stream.getvalue()
+        return save_to_bytes(lambda stream: Dump(self._rules, reduce_reference, is_state=False).write(value, stream))
+
+    def loads(self, data: bytes) -> Any:
+        return self._load(data, {}, self._actor)
+
+    # --- saving a state -----------------------------------------------------------------------------------------------
 
     def dump_state(self, values: Mapping[str, Any]) -> Pickled:
         """Pickle the attributes together, so that they keep sharing objects. Raise BadCall."""
+        constants = self._references.new_constants()
+        dump = Dump(self._rules, partial(self._references.reduce, constants), is_state=True)
         try:
-            return Pickled(self.dumps({**values}))
+            sink, losses = _split(dump, _with_first_items(values))
         except Exception as error:
-            names = (name for name, value in values.items() if not self._can_pickle(value))
-            culprit = next((f"the attribute {name!r}" for name in names), "the state")
-            raise BadCall(
-                f"{culprit} of {type(self._actor).__name__} cannot be pickled ({type(error).__name__}: {error}), so "
-                "this call's changes are not saved, although they stay in memory. If threads change the state, name "
-                "their lock with lock=. Keep locks, files and connections in attributes that durable does not name. "
-                "Calls fail for as long as the state cannot be pickled; ray.kill(actor, no_restart=False) returns the "
-                "actor to its last saved state"
-            ) from error
+            raise self._refusal(self._explain(values, dump.culprit, error)) from error
+        return Pickled(b"".join(sink.parts), sink.buffers, constants, Findings(values, dump.kinds, losses, constants))
 
-    def check_loads(self, pickled: Pickled) -> None:
-        """Raise BadCall if a restart could not load the state."""
-        try:
-            self.loads(pickled.stream)
-        except Exception as error:
-            raise BadCall(f"the state of {type(self._actor).__name__} would not load ({error})") from error
+    def _explain(self, values: Mapping[str, Any], culprit: Any, error: Exception) -> str:
+        path = None if culprit is None else path_to(culprit, values, self._actor)
+        if path is None:  # it is made by a ``__getstate__``, or is not what has failed
+            name = next((name for name, value in values.items() if not self._can_dump(value)), None)
+            place = self._place(name, "")
+        else:
+            place = self._place(path[0], f"{path[1]} is a {type(culprit).__name__}")
+        if isinstance(error, Refused):
+            return f"{place} cannot be saved: {error}"
+        if is_recursion_error(error):
+            return f"{place} is nested too deeply. Store the objects in a dict by ID, and link them by ID"
+        return f"{place} cannot be pickled ({type(error).__name__}: {error}). {_REMEDY}"
 
-    def _can_pickle(self, value: Any) -> bool:
+    def _place(self, attribute: str | None, detail: str) -> str:
+        what = "the state" if attribute is None else f"the attribute {attribute!r}"
+        place = f"{what} of {type(self._actor).__name__}"
+        return f"{detail}, so {place}" if detail else place
+
+    def _can_dump(self, value: Any) -> bool:
         try:
-            self.dumps(value)
+            self._dump_aside(value)
         except Exception:
             return False
         return True
 
-    def loads(self, data: bytes) -> Any:
-        return ClassMappingUnpickler(io.BytesIO(data), self._find).load()
+    def _dump_aside(self, value: Any) -> tuple[SplittingSink, Losses]:
+        return _split(Dump(self._rules, reduce_without_value, is_state=True), value)
+
+    def _refusal(self, problem: str) -> BadCall:
+        return BadCall(
+            f"{problem}. This call's changes are not saved, although they stay in memory. Calls fail for as long as "
+            "the state cannot be saved; ray.kill(actor, no_restart=False) returns the actor to its last saved state"
+        )
+
+    # --- checking a state ---------------------------------------------------------------------------------------------
+
+    def check_loads(self, pickled: Pickled) -> None:
+        """Raise BadCall if a restart would not load the result of `dump_state`, or would change its behavior."""
+        findings = pickled.findings
+        assert findings is not None
+        self._references.keep_only(findings.constants)  # only now is the dump known to be of the whole state
+        lost = findings.losses.by_attribute(SimpleNamespace(**findings.values)) if findings.losses.found else None
+        copy = None
+        if self._trials.is_needed(findings.kinds):
+            try:
+                copy = self._load_copy(pickled.stream, pickled.buffers, findings.constants)
+            except Exception as error:
+                raise self._refusal(self._explain_failed_load(findings.values, error)) from error
+            self._trials.record_success(findings.kinds)
+        if lost and copy is not None:  # a ``__setstate__`` may have made up for it
+            _, losses_of_copy = self._dump_aside(copy)
+            lost = not_rebuilt(lost, losses_of_copy.by_attribute(SimpleNamespace(**copy)))
+        if lost:
+            attribute, loss = min(lost)
+            places = (path_to(obj, findings.values, self._actor) for obj, kind in findings.losses.found if kind == loss)
+            path = next((path[1] for path in places if path and path[0] == attribute), "the state")
+            raise self._refusal(
+                f"{path} of {type(self._actor).__name__} would behave differently after a restart, because pickling "
+                f"does not preserve {loss.what}. {loss.remedy}, or list the attribute in transient="
+            )
+
+    def _load_copy(self, stream: bytes, buffers: Sequence[memoryview], constants: Constants) -> Any:
+        """Load a state without changing the live one. Return None if that is impossible."""
+        live: Loaders = {
+            (references.__name__, references.load_constant.__name__): lambda name, *_: constants.references[name],
+            (load_method.__module__, load_method.__name__): load_method_in_trial,
+        }
+        try:
+            try:
+                return self._load(stream, live | out_of_band.trial_loaders(buffers), ActorStandIn())
+            except Exception:
+                if not buffers:
+                    raise
+            # A ``__setstate__`` may need to write to its arrays, or to read its tensors.
+            copies = [memoryview(bytearray(buffer)) for buffer in buffers]
+            return self._load(stream, live | out_of_band.loaders(copies), ActorStandIn())
+        except TouchedTheActor:
+            return None
+
+    def _explain_failed_load(self, values: Mapping[str, Any], error: Exception) -> str:
+        def fails(value: Any) -> bool:
+            try:
+                sink, _ = self._dump_aside(value)
+                self._load_copy(b"".join(sink.parts), sink.buffers, self._references.new_constants())
+            except Exception:
+                return True
+            return False
+
+        place = self._place(next((name for name, value in values.items() if fails(value)), None), "")
+        return f"{place} {describe_unpickle_error(error)}. Correct that code, or list the attribute in transient="
+
+    # --- loading ------------------------------------------------------------------------------------------------------
 
     def load_state(self, pickled: Pickled) -> dict[str, Any]:
-        unpickler = ClassMappingUnpickler(io.BytesIO(pickled.stream), self._find)
-        values: dict[str, Any] = unpickler.load()
-        copies = [cls.__name__ for cls in unpickler.all_created_classes if not hasattr(cls, DECLARATION_ATTRIBUTE)]
-        if copies:
-            log.warning(
-                "the state of %s has instances of classes that its script no longer defines, or defines twice: %s. "
-                "They keep their stored code, and differ from new instances. Define each class once in the script, or "
-                "move it into a module and mark it with @rayraft.renamed_from",
-                type(self._actor).__name__,
-                ", ".join(copies),
-            )
+        """Return the attributes by name. They may take over the memory of the buffers."""
+        loaders = out_of_band.loaders(pickled.buffers)
+        by_name = self._references.loaders(pickled.constants, lambda data: self._load(data, loaders, self._actor))
+        loaders.update({(references.__name__, name): loader for name, loader in by_name.items()})
+        try:
+            values: dict[str, Any] = self._load(pickled.stream, loaders, self._actor)
+        finally:
+            loaders.clear()  # they form a cycle, which would keep the buffers and the references alive
+        values.pop(_FIRST_ITEMS, None)
         return values
 
-    def _find(self, name: ModuleAndName) -> Any:
-        for known in (self._substitutes, classes_by_former_name):
-            if name in known:
-                return known[name]
-        return self._script_classes.find(name)
+    def _load(self, data: bytes, loaders: Loaders, actor: Any) -> Any:
+        def open_stream() -> BinaryIO:
+            return io.BufferedReader(io.BytesIO(data))  # lets the unpickler read ahead, although there are no frames
+
+        substitutes: Loaders = {
+            **loaders,
+            (the_actor.__module__, the_actor.__name__): lambda: actor,
+            (Foreign.__module__, Foreign.__name__): open_if_possible,
+            # States of rayraft 1.3 have these names.
+            (__name__, the_actor.__name__): lambda: actor,
+            (__name__, load_reference.__name__): load_reference,
+        }
+        unpickler = ScriptUnpickler(open_stream(), substitutes, self._script_classes, actor)
+        return Owner(type(self._actor)).load(load_with_fallback, unpickler, open_stream)
 
 
-# Stored pickles refer to the following two functions by name.
+def _split(dump: Dump, value: Any) -> tuple[SplittingSink, Losses]:
+    def work() -> tuple[SplittingSink, Losses]:
+        dump.culprit = None
+        sink = SplittingSink()
+        return sink, dump.write(value, cast(BinaryIO, sink))
+
+    return with_deep_stack(work)
 
 
-def the_actor() -> Any:
-    raise Unreadable("this value refers to a durable actor, so only that actor can load it")
+def _with_first_items(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Start the pickle with the first item of each long container.
 
-
-def load_reference(session: str, pickled: bytes) -> Any:
-    """Return the reference, or in another Ray cluster one that behaves like the result of a failed task.
-
-    The original ID must not be used there, because it may belong to an unrelated object.
+    Records refer to their keys and classes by position in the pickle. These positions then stay the same when an
+    earlier container grows, and so do the bytes of the later ones.
     """
-    if session == ray_session_name():
-        return pickle.loads(pickled)
-    error = Unreadable(
-        "this ObjectRef was saved in an earlier Ray cluster, and its value is gone. Save the value itself, or submit "
-        "the task again in __rayraft_restored__"
-    )
-    stand_in = ray.put(RayTaskError("an ObjectRef", f"Unreadable: {error}", error))
-    _lost_references[stand_in.binary()] = session, pickled
-    return stand_in
-
-
-def _reduce_reference(reference: Any) -> tuple[Any, ...]:
-    if reference.binary() in _lost_references:
-        return load_reference, _lost_references[reference.binary()]
-    return load_reference, (ray_session_name(), private.pickle_reference(reference))
+    first_items = [
+        next(iter(value.values() if type(value) is dict else value))
+        for value in values.values()
+        if id(type(value)) in _CONTAINERS and len(value) > _LONG_CONTAINER
+    ]
+    return {_FIRST_ITEMS: first_items, **values} if len(first_items) > 1 else {**values}

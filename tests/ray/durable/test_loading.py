@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-import pickle
 import random
 import threading
 
@@ -13,7 +12,6 @@ import ray
 
 import rayraft
 from rayraft.machine.sharding.routes import slot_for_key
-from rayraft.ray.durable import values
 from tests.ray.durable.support import ProcessEnded
 
 
@@ -254,24 +252,3 @@ def test_a_store_of_another_class_is_refused(fake):
 def test_save_refuses_a_class_that_is_not_durable():
     with pytest.raises(rayraft.BadCall, match="takes self in a class with"):
         rayraft.save(object())
-
-
-def test_a_reference_from_an_earlier_cluster_stays_unreadable_after_a_restart(fake, monkeypatch):
-    """Its stand-in belongs to one process, and would raise OwnerDiedError in the next."""
-    errors = {}
-
-    def put(error):
-        reference = ray.ObjectRef.from_random()
-        errors[reference] = error
-        return reference
-
-    monkeypatch.setattr(ray, "put", put)
-    monkeypatch.setattr(values.private, "pickle_reference", lambda reference: pickle.dumps(reference.hex()))
-    cls = counter_class("label")
-    monkeypatch.setattr(values, "ray_session_name", lambda: "first cluster")
-    fake.start(cls, ray.ObjectRef.from_random())
-    monkeypatch.setattr(values, "ray_session_name", lambda: "second cluster")
-    for _ in range(2):
-        errors.clear()
-        actor = fake.start(cls, actor_id="second")
-        assert isinstance(errors[actor.label].cause, rayraft.Unreadable)

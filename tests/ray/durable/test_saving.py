@@ -102,7 +102,7 @@ def test_a_call_that_changes_nothing_writes_nothing(fake):
 
 def test_a_query_does_not_pickle(fake):
     shelf = fake.start(Shelf)
-    shelf.items.append(threading.Lock())
+    shelf.items.append(threading.Thread())
     assert len(fake.call(shelf.peek)) == 1
 
 
@@ -257,9 +257,9 @@ def test_a_new_actor_deletes_the_outcomes_of_the_last(fake):
 
 def test_a_result_that_cannot_be_stored_is_returned_and_its_retry_does_not_run(fake):
     shelf = fake.start(Shelf)
-    shelf.items.append(lock := threading.Lock())
+    shelf.items.append(thread := threading.Thread())
     shelf.items.insert(0, "a")
-    assert fake.call(shelf.pop, task="task") is lock
+    assert fake.call(shelf.pop, task="task") is thread
     with pytest.raises(rayraft.CommandFailed, match="has run and its changes are saved"):
         fake.call(fake.start(Shelf).pop, task="task")
 
@@ -267,7 +267,7 @@ def test_a_result_that_cannot_be_stored_is_returned_and_its_retry_does_not_run(f
 def test_a_state_that_cannot_be_pickled_fails_calls_until_it_is_repaired(fake):
     shelf = fake.start(Shelf)
     fake.call(shelf.put, "a")
-    for call in [shelf.put, threading.Lock()], [shelf.peek]:
+    for call in [shelf.put, threading.local()], [shelf.peek]:
         with pytest.raises(rayraft.BadCall, match="the attribute 'items' of Shelf cannot be pickled"):
             fake.call(*call)
     fake.call(shelf.pop)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple, TypeAlias
 
@@ -53,6 +53,11 @@ class Losses:
 
     def add(self, obj: Any, loss: Loss) -> None:
         self._found[id(obj)] = obj, loss
+
+    @property
+    def found(self) -> Collection[tuple[Any, Loss]]:
+        """Each object of which something is lost."""
+        return self._found.values()
 
     def add_warning(self, obj: Any, text: str) -> None:
         """``text`` follows the name of the attribute that holds ``obj``."""

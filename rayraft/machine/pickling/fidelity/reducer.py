@@ -44,6 +44,12 @@ def state_reducer(owners: Sequence[Any], traverse: Traversal, losses: Losses) ->
     return reduce
 
 
+def has_state_reducer(kind: type, owner: Any) -> bool:
+    """Return whether `state_reducer` may treat an instance of ``kind`` differently than pickle does."""
+    choose = _reducer_chooser([owner], lambda visit: bool, Losses())  # choosing traverses nothing
+    return choose(kind) is not None
+
+
 def code_reducer() -> Reduce:
     """Return cloudpickle's reducer for the classes and functions of one pickle."""
     reduce: Reduce = cloudpickle.Pickler(io.BytesIO()).reducer_override
