@@ -65,10 +65,6 @@ class ActorStore:
 
     # --- loading ------------------------------------------------------------------------------------------------------
 
-    def read_keys(self) -> dict[str, bytes]:
-        """Return the small keys beside the state, without a claim."""
-        return _named_keys(self.ownership.read_small_keys())
-
     def claim(self) -> Stored:
         """Make the owner's commits wait, and return what it has committed. The first `commit` takes the state over."""
         try:
@@ -96,7 +92,7 @@ class ActorStore:
         if leftovers := [bytes.fromhex(key.removeprefix(BLOCKS_PREFIX)) for key, _ in self._scan(BLOCKS_PREFIX)]:
             self.ownership.prepare(self._list_as_loose(leftovers))
         stream = keys.get(durable_1.STATE_KEY)
-        return None if stream is None else Pickled(stream), Image()
+        return Pickled(stream) if stream else None, Image()
 
     def _fetch(self, digests: Sequence[bytes]) -> Iterator[bytes]:
         for part in _paced(_parts(digests, PART_BLOCKS)):

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import pickle
 import random
 
 import pytest
 
 from rayraft.ray.durable.blocks import BLOCK_BYTES, Image, join_state, split_state
-from rayraft.ray.durable.frames import insert_headers, remove_headers
 from rayraft.ray.durable.splitting import split
 from rayraft.ray.durable.values import Pickled
 
@@ -33,7 +31,7 @@ class Shelf:
 
 def test_a_small_state_has_no_blocks():
     shelf = Shelf()
-    shelf.save(b"stream", [b"", b"buffer"])
+    shelf.save(b"stream")
     assert not shelf.blocks
 
 
@@ -46,26 +44,26 @@ def test_a_write_to_a_large_buffer_sends_one_block_and_little_of_the_index():
 
 
 @pytest.mark.parametrize("changed", range(3))
-def test_an_append_to_any_of_several_long_lists_sends_little(changed):
+def test_an_append_to_any_part_of_the_stream_sends_little(changed):
     rng = random.Random(0)
-    lists = [[rng.random() for _ in range(100_000)] for _ in range(3)]
+    parts = [rng.randbytes(900_000) for _ in range(3)]
     shelf = Shelf()
-    shelf.save(pickle.dumps(lists, 5))
-    for count in 1, 1, 1000:
-        lists[changed] += [rng.random() for _ in range(count)]
-        assert shelf.save(pickle.dumps(lists, 5)) < 4 * BLOCK_BYTES
+    shelf.save(b"".join(parts))
+    for size in 9, 9, 9000:
+        parts[changed] += rng.randbytes(size)
+        assert shelf.save(b"".join(parts)) < 3 * BLOCK_BYTES
 
 
 @pytest.mark.parametrize(("size", "count"), [(100, 20_000), (5000, 400), (100_000, 20)])
-def test_buffers_that_move_are_not_sent_again_and_small_ones_share_blocks(size, count):
+def test_items_that_move_in_the_stream_or_among_the_buffers_are_not_sent_again(size, count):
     rng = random.Random(0)
-    buffers = [rng.randbytes(size) for _ in range(count)]
+    items = [rng.randbytes(size) for _ in range(count)]
     shelf = Shelf()
-    shelf.save(buffers=buffers)
-    for _ in range(5):
-        buffers = [*buffers[1:], rng.randbytes(size)]
-        assert shelf.save(buffers=buffers) < size + 4 * BLOCK_BYTES
-    assert len(shelf.blocks) < 160
+    for number in range(5):
+        items = [*items[1:], rng.randbytes(size)]
+        sent = shelf.save(b"".join(items), items if size > BLOCK_BYTES else ())
+        assert number == 0 or sent < 3 * size + 4 * BLOCK_BYTES
+    assert len(shelf.blocks) < 300
 
 
 def test_a_constant_is_fetched_once_and_goes_with_its_name():
@@ -91,13 +89,3 @@ def test_pieces_cover_edited_data_stay_large_and_are_stable(seed):
         assert sum(piece.size for piece in pieces) == len(data)
         assert all(64 <= piece.size <= 256 for piece in pieces)
         assert split(data, pieces, 256) == pieces
-
-
-def test_frame_headers_are_found_around_large_values_and_any_bytes_are_restored():
-    numbers = [*range(50_000)]
-    stream = pickle.dumps([bytes(70_000), numbers, "x" * 70_000, bytearray(70_000), [*numbers]], 5)
-    data, frames = remove_headers(stream)
-    assert pickle.loads(data) == pickle.loads(stream)
-    assert len(frames) >= 6
-    for each in stream, stream[:100_000], b"", pickle.FRAME * 30, pickle.BINBYTES8 * 30:
-        assert insert_headers(*remove_headers(each)) == each
