@@ -265,6 +265,15 @@ def _fits_msgpack(argument: Any) -> bool:
     return type(argument) in _INLINE_TYPES or is_flat_container(argument, _INLINE_TYPES)
 
 
+def _fits_msgpack_in_store(argument: Any) -> bool:
+    """Also accept the one scanned prefix that every commit of a durable actor has. A single list shares nothing."""
+    if type(argument) is dict and len(argument) == 1:
+        [(prefix, keys)] = argument.items()
+        if type(prefix) is str and type(keys) is list:
+            return is_flat_container(keys)
+    return _fits_msgpack(argument)
+
+
 def ttl_seconds(ttl: Any) -> Any:
     """Validate a key's TTL here, because older stored versions of `KeyValue` write the value before they check it."""
     return KEY_TTL.check("ttl", ttl)
@@ -295,7 +304,7 @@ def encode_call(
             kwargs["ttl"] = ttl_seconds(kwargs["ttl"])
 
     # Prefer MessagePack, which also carries sealed arguments.
-    if is_plain or (not kwargs and all(map(_fits_msgpack, args))):
+    if is_plain or (not kwargs and all(map(_fits_msgpack_in_store if sealed else _fits_msgpack, args))):
         try:
             return _encode_msgpack((method, *args))
         except (OverflowError, UnicodeEncodeError):  # only pickle handles ints over 64 bits and lone surrogates

@@ -16,6 +16,8 @@ from rayraft.testing import Sandbox
 from tests.ray.durable.support import FakeRay
 
 FILE = "durable.msgpack.xz"
+# Enough different blocks for an index of two levels, and a pickle of several blocks. Format 1 has no sample of them.
+LARGE = {"weights": b"".join(bytes([number]) * 16384 for number in range(150)), "losses": [0.5, 0.25] * 3000}
 
 
 @rayraft.durable("jobs", "newest", store="actors", key="team/{a}")
@@ -38,6 +40,7 @@ def make() -> dict[str, Any]:
         scheduler = fake.start(Scheduler, actor_id="current")
         with contextlib.suppress(ValueError):
             fake.call(scheduler.submit, "", task="raised")
+        scheduler.jobs[""].update(LARGE)
         fake.call(scheduler.submit, "train", task="returned")
         return dict(fake.store.scan())
 
