@@ -60,7 +60,8 @@ def delete_state(handle: Handle, identity: str) -> bool:
         found = handle.read(guards)
         versions = {key: found[key][1] if key in found else 0 for key in guards}
         small_keys = [key for key, _ in handle.scan(prefix, None, prefix + layout.SMALL_KEYS_START)]
-        if handle.commit(versions, {}, {}, small_keys):
+        marks = [key for key in small_keys if key.startswith(prefix + layout.MARK_PREFIX)]
+        if handle.commit(versions, {prefix + layout.MARK_PREFIX: marks}, {}, small_keys):
             break
     while page := handle.scan(prefix, PAGE_KEYS):
         if not handle.commit(dict.fromkeys(guards, 0), {}, {}, [key for key, _ in page]):
