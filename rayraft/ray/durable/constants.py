@@ -28,6 +28,7 @@ from rayraft.client.handle import Handle
 from rayraft.machine.pickling.fidelity.survey import is_subclass
 from rayraft.machine.pickling.locks import is_lock_class
 from rayraft.ray import private
+from rayraft.ray.durable.user_lock import OwnedLock
 
 _IMMUTABLE_TYPES = (
     *(type(None), int, float, complex, str, bytes, range, slice, Decimal, Fraction, Enum),
@@ -43,7 +44,7 @@ _COMPARED_DEPTH = 4  # of the containers in a class attribute
 
 
 def is_lock(value: Any) -> bool:
-    return is_lock_class(type(value)) or isinstance(value, (threading.Condition, asyncio.Condition))
+    return is_lock_class(type(value)) or isinstance(value, (threading.Condition, asyncio.Condition, OwnedLock))
 
 
 def is_borrowed_handle(value: Any) -> bool:

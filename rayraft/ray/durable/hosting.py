@@ -7,10 +7,12 @@ import re
 import secrets
 import socket
 import sys
+from collections.abc import Callable
 from functools import cache
 from typing import Any, NoReturn
 
 import ray
+from ray.exceptions import AsyncioActorExit, RayTaskError
 
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
 from rayraft.errors import BadConfiguration, NoQuorum, NoSuchGroup
@@ -105,11 +107,36 @@ def running_task() -> str | None:
     return str(context.get_task_id()) if context.get_task_function_name() else None
 
 
+def running_method() -> str:
+    return str(_context().get_task_function_name() or "").rpartition(".")[2]
+
+
+def retries_exception(method: Callable[..., Any] | None, error: object) -> bool:
+    """Return whether ``@ray.method(retry_exceptions=...)`` asks to run the method again after this error."""
+    wanted = getattr(method, "__ray_retry_exceptions__", False)
+    return isinstance(error, tuple(wanted)) if isinstance(wanted, (list, tuple)) else bool(wanted)
+
+
+def as_failed_item(error: Exception) -> RayTaskError:
+    """Return an item for a generator to yield, for which ``ray.get`` raises the error."""
+    return RayTaskError("a generator", f"{type(error).__name__}: {error}", error)
+
+
+def is_graph_loop(function: Any) -> bool:
+    """Return whether this argument of ``__ray_call__`` belongs to a compiled graph, whose calls all run inside one."""
+    return str(getattr(function, "__module__", "")).startswith("ray.dag.")
+
+
+def is_exit(error: BaseException) -> bool:
+    """Return whether a call raises this to end the actor for good."""
+    return isinstance(error, AsyncioActorExit) or (isinstance(error, SystemExit) and private.is_actor_exit(error))
+
+
 def is_crash(error: BaseException) -> bool:
     """Return whether the process is ending in a way after which Ray may retry the call, so it must save nothing."""
     if isinstance(error, SystemExit):
         return not private.is_actor_exit(error)
-    return isinstance(error, (KeyboardInterrupt, GeneratorExit))
+    return isinstance(error, KeyboardInterrupt)
 
 
 # --- Serve ------------------------------------------------------------------------------------------------------------
@@ -132,6 +159,11 @@ def _deployment_name() -> str:
     """A replica's own name is random."""
     context = _replica_context()
     return _join("serve", context.app_name, context.deployment)
+
+
+def is_streaming_response(value: Any) -> bool:
+    responses = sys.modules.get("starlette.responses")
+    return responses is not None and isinstance(value, responses.StreamingResponse)
 
 
 def is_asgi_app(cls: type) -> bool:

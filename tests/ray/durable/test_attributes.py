@@ -60,7 +60,9 @@ def test_locks_and_handles_from_the_constructor_are_not_replaced(fake):
     cls = make(body=body, lock="lock")
     fake.start(cls)
     restarted = fake.start(cls)
-    assert all(getattr(restarted, name) is value for name, value in made[1].items())
+    assert all(getattr(restarted, name) is made[1][name] for name in ("ready", "store"))
+    with made[1]["lock"]:  # the named lock gets a wrapper
+        assert restarted.lock.locked()
 
 
 @pytest.mark.parametrize("options", [{}, {"slots": True}, {"frozen": True}, {"frozen": True, "slots": True}])

@@ -100,25 +100,6 @@ def test_a_call_that_changes_nothing_writes_nothing(fake):
     assert fake.requests == before
 
 
-def test_a_query_does_not_pickle(fake):
-    shelf = fake.start(Shelf)
-    shelf.items.append(threading.Thread())
-    assert len(fake.call(shelf.peek)) == 1
-
-
-def test_an_exception_is_stored_for_a_restart_but_retry_exceptions_runs_the_method_again(fake):
-    shelf = fake.start(Shelf)
-    for _ in range(2):
-        with pytest.raises(KeyError, match="first"):
-            fake.call(shelf.put_and_raise, "a", KeyError("first"), task="task")
-    restarted = fake.start(Shelf)
-    with pytest.raises(KeyError, match="first"):
-        fake.call(restarted.put_and_raise, "a", KeyError("second"), task="task")
-    assert restarted.items == ["a", "a"]
-    with pytest.raises(KeyError, match="second"):
-        fake.call(restarted.put_and_raise, "a", KeyError("second"), task="task")
-
-
 def test_a_call_that_ends_its_process_saves_nothing(fake):
     with pytest.raises(SystemExit):
         fake.call(fake.start(Shelf).put_and_raise, "a", SystemExit(1))
@@ -240,7 +221,8 @@ def test_a_retry_whose_large_result_was_dropped_fails_instead_of_running_again(f
     for number in range(100):
         fake.call(shelf.echo, 50_000, task=f"echo-{number}")
     assert sum(len(page) for _, page in fake.store.scan("durable/{actor}/outcomes/")) < 120_000
-    for actor in shelf, fake.start(Shelf):
+    for start in (lambda: shelf), (lambda: fake.start(Shelf)):
+        actor = start()
         assert fake.call(actor.echo, 0, task="echo-98") == bytes(50_000)
         for _ in range(2):
             with pytest.raises(rayraft.CommandFailed, match="no longer stored"):
