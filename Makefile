@@ -7,7 +7,7 @@ BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 
 .PHONY: demo docs spec bench bench-quick chaos lint format clean .venv
-.PHONY: test test-long test-cluster test-shared-ray test-own-ray test-releases test-seeds test-range
+.PHONY: test test-long test-cluster test-shared-ray test-own-ray test-releases test-seeds test-slow test-range
 .PHONY: soak soak-seeds soak-machines soak-slurm soak-chaos soak-bench
 # For `make chaos`: the duration, and the seed of the fault schedule (default: random).
 MINUTES ?= 5
@@ -64,6 +64,11 @@ test-long: $(STAMP) $(STAMP)-applications
 # Tests on Ray wait much of the time, so those on the shared Ray run beside those that start their own.
 test-cluster: $(STAMP) $(STAMP)-applications
 	@$(MAKE) --jobs=$(WORKERS) --keep-going --output-sync --no-print-directory test-shared-ray test-own-ray
+
+# Two at a time and the longest first, so that no core is idle while the last tests on Ray finish.
+test-slow: $(STAMP) $(STAMP)-applications
+	@$(MAKE) --jobs=2 --keep-going --output-sync --no-print-directory \
+		test-shared-ray test-own-ray test-long test-seeds
 
 test-shared-ray: $(STAMP) $(STAMP)-applications
 	@$(CLUSTER_TESTS) -k on_shared_ray
