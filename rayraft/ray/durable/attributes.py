@@ -11,6 +11,7 @@ from types import MemberDescriptorType
 from typing import Any
 
 from rayraft.errors import BadCall, BadConfiguration
+from rayraft.machine.pickling.waitables import take_over_waiters
 from rayraft.ray.durable.constants import ClassAttributes, is_borrowed_handle, is_immutable, is_lock, is_same
 from rayraft.ray.durable.declaration import CLASS_PREFIX, DELETED, DROPPED_PREFIX, RESTORED_HOOK, Declaration
 from rayraft.ray.durable.instance import Instance
@@ -167,7 +168,7 @@ class SavedAttributes:
             elif self._saves(key):
                 self._set(key, value)
             elif key.removeprefix(CLASS_PREFIX) not in self._never_saved:
-                self.dropped[key] = self._codec.dumps(value)
+                self.dropped[key] = self._codec.dump_with_contents(value)
 
     def finish_restoring(self) -> None:
         """Accept what the hook has bound, because it does so at every restart."""
@@ -198,6 +199,7 @@ class SavedAttributes:
                 self._instance.delete(name)
 
     def _set(self, key: str, value: Any) -> None:
+        take_over_waiters(self._instance.view().get(key), value)  # a thread may be blocked on the initial one
         if key.startswith(CLASS_PREFIX):
             self._set_in_class(key.removeprefix(CLASS_PREFIX), value)
         elif key in self._declaration.attributes:
