@@ -1,14 +1,11 @@
-"""Format 1 of a durable actor's keys: the state is one pickle, and the owner lists the actors that it has replaced.
+"""Format 1 of a durable actor's keys: the owner lists the actors that it has replaced.
 
-The first commit of a newer actor converts the keys. It deletes `STATE_KEY`, so that older code goes on to read the
-owner, and refuses its format.
+Its state is always one pickle, which format 2 reads as it does a small state. The first commit converts the keys.
 """
 
 from __future__ import annotations
 
 import msgspec
-
-STATE_KEY = "state"
 
 
 class _Owner(msgspec.Struct):

@@ -55,7 +55,6 @@ def test_only_a_start_that_succeeds_converts_format_1(monkeypatch: pytest.Monkey
         assert (dict(fake.store.scan()), fake.store.version(PREFIX + "owner")) == (keys, version)
 
         fake.start(Scheduler, actor_id="current")
-        assert not fake.store.contains(PREFIX + "state")
         assert msgspec.json.decode(fake.store.get(PREFIX + "owner"))["format"] == 2
         with pytest.raises(rayraft.StaleFence, match="the actor current"):
             fake.start(Scheduler, actor_id="replaced")

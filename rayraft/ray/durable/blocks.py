@@ -1,6 +1,6 @@
 """A pickled state as a root and blocks, each of which is stored under its digest.
 
-A small state is all in its root. Otherwise the root leads to a `Manifest`, which lists the digests of everything. A
+The root of a small state is its pickle. Any other leads to a `Manifest`, which lists the digests of everything. A
 large manifest is itself stored in blocks, so a save sends only the changed parts of that too.
 """
 
@@ -26,7 +26,7 @@ Extent = tuple[int, bytes]  # a size, and the joined digests of the blocks
 
 
 class Root(msgspec.Struct, array_like=True):
-    depth: int  # 0: `data` is the pickle; 1: the manifest; more: the digests of the blocks of the level below
+    depth: int  # 1 if `data` is the manifest; otherwise it has the digests of the blocks of the level below
     data: bytes
 
 
@@ -55,7 +55,7 @@ def split_state(state: Pickled, previous: Image) -> tuple[Image, dict[bytes, byt
     """Return the image of a state, and copies of the blocks that the previous image lacks."""
     size = len(state.stream)
     if size <= BLOCK_BYTES and not state.buffers and not state.constants:
-        return Image(msgspec.msgpack.encode(Root(0, state.stream)), size), {}
+        return Image(state.stream, size), {}
     writer = _Writer(previous)
     manifest = Manifest(
         writer.add_movable(0, state.stream, BLOCK_BYTES),
@@ -113,10 +113,8 @@ class _Writer:
 
 
 def join_state(stored_root: bytes, fetch: Fetch) -> tuple[Pickled, Image]:
-    """Read a state, with writable buffers."""
+    """Read a state that has blocks, with writable buffers."""
     root = msgspec.msgpack.decode(stored_root, type=Root)
-    if root.depth == 0:
-        return Pickled(root.data), Image(stored_root, len(root.data))
     reader = _Reader(fetch)
     data = root.data
     for depth in reversed(range(1, root.depth)):

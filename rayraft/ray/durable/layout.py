@@ -19,7 +19,8 @@ SMALL_KEYS_START = "a"
 MARK_PREFIX = "mark/"  # one key, which every commit replaces by one with a new name
 OUTCOMES_PREFIX = "outcomes/"
 OWNER_KEY = "owner"
-ROOT_KEY = "root"
+ROOT_KEY = "root"  # leads to the blocks
+STATE_KEY = "state"  # in place of the root, the pickle of a state that has no blocks
 STARTING_KEY = "starting"  # an `Owner` that is loading the state; commits of the present one wait
 
 

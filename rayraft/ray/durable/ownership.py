@@ -58,7 +58,8 @@ class Ownership:
         """Return the small keys, which now stay as they are, and the owner that has written them."""
         self._connection.call("version", self.prefix + OWNER_KEY)  # enables versions
         while True:
-            found = self._read(OWNER_KEY, STARTING_KEY, durable_1.STATE_KEY, REPLACED_PREFIX + self._me.actor)
+            # An owner of format 1 neither waits nor has a mark, so the version of the state shows its commits.
+            found = self._read(OWNER_KEY, STARTING_KEY, layout.STATE_KEY, REPLACED_PREFIX + self._me.actor)
             owner_text = found[OWNER_KEY][0]
             owner = self._decode(owner_text)
             starting = self._decode(found[STARTING_KEY][0])
@@ -107,7 +108,7 @@ class Ownership:
         while self._mark != mark:
             ended = [] if self._mark is None else [self._mark]
             if self._claim is not None:
-                ended += STARTING_KEY, durable_1.STATE_KEY
+                ended.append(STARTING_KEY)
             if self._try(put, gone + ended):
                 self._adopt(mark)
 

@@ -33,8 +33,6 @@ class Saver:
         self.staging_seconds = 0.0  # how long the last save has kept the actor from running
         self._image = stored.image  # as of the last save
         self._unsent: dict[bytes, bytes] = {}  # blocks by digest
-        if stored.state is not None and not stored.image.root:  # an earlier format
-            self._image, self._unsent = split_state(stored.state, stored.image)
         self._pending: dict[str, bytes | None] = {}  # by key; None deletes it
         self._is_committing = False
         self._fence: StaleFence | None = None

@@ -7,10 +7,9 @@ from typing import NamedTuple
 import msgspec
 
 from rayraft.client.handle import Handle
-from rayraft.formats import durable_1
 from rayraft.ray.durable import layout
 
-PAGE_KEYS = 128  # a scan returns their values too
+PAGE_KEYS = 64  # a scan returns their values too
 
 
 class StateInfo(NamedTuple):
@@ -40,7 +39,7 @@ def _describe(handle: Handle, identity: str) -> StateInfo:
     for _, value in handle.scan(prefix + layout.MARK_PREFIX, 1):
         summary = msgspec.msgpack.decode(value, type=layout.Summary)
         return StateInfo(identity, summary.size, summary.saved_at, owner)
-    return StateInfo(identity, len(handle.get(prefix + durable_1.STATE_KEY, b"")), None, owner)
+    return StateInfo(identity, len(handle.get(prefix + layout.STATE_KEY, b"")), None, owner)
 
 
 def delete_state(handle: Handle, identity: str) -> bool:

@@ -11,19 +11,18 @@ from typing import Any, NamedTuple, NoReturn
 
 from rayraft.client.handle import Handle
 from rayraft.errors import StaleFence, Unreadable
-from rayraft.formats import durable_1
 from rayraft.ray.durable import layout
 from rayraft.ray.durable.blocks import Image, join_state
 from rayraft.ray.durable.connection import Connection
-from rayraft.ray.durable.layout import BLOCKS_PREFIX, LOOSE_PREFIX, OUTCOMES_PREFIX, ROOT_KEY, Owner, Summary
+from rayraft.ray.durable.layout import BLOCKS_PREFIX, LOOSE_PREFIX, OUTCOMES_PREFIX, ROOT_KEY, STATE_KEY, Owner, Summary
 from rayraft.ray.durable.ownership import Ownership
 from rayraft.ray.durable.splitting import digest_of, split_digests
 from rayraft.ray.durable.values import Pickled
 
-PART_BLOCKS = 64  # in one request, behind which the store's other callers wait
-PART_DELETIONS = 512
+PART_BLOCKS = 64  # written, read or deleted in one request, behind which the other callers of the store wait
+LOOSE_KEY_DIGESTS = 1024
 UNPACED_PARTS = 64  # after these, a transfer leaves the store to its other callers for half of the time
-_OWN_KEYS = frozenset({layout.OWNER_KEY, ROOT_KEY, layout.STARTING_KEY, durable_1.STATE_KEY})
+_OWN_KEYS = frozenset({layout.OWNER_KEY, ROOT_KEY, layout.STARTING_KEY, STATE_KEY})
 
 
 class Stored(NamedTuple):
@@ -88,11 +87,13 @@ class ActorStore:
     def _load(self, keys: Mapping[str, Any]) -> tuple[Pickled | None, Image]:
         if ROOT_KEY in keys:
             return join_state(keys[ROOT_KEY], self._fetch)
+        if STATE_KEY in keys:
+            stream = keys[STATE_KEY]
+            return Pickled(stream), Image(stream, len(stream))
         # An interrupted deletion leaves blocks that nothing lists.
         if leftovers := [bytes.fromhex(key.removeprefix(BLOCKS_PREFIX)) for key, _ in self._scan(BLOCKS_PREFIX)]:
             self.ownership.prepare(self._list_as_loose(leftovers))
-        stream = keys.get(durable_1.STATE_KEY)
-        return Pickled(stream) if stream else None, Image()
+        return None, Image()
 
     def _fetch(self, digests: Sequence[bytes]) -> Iterator[bytes]:
         for part in _paced(_parts(digests, PART_BLOCKS)):
@@ -126,11 +127,12 @@ class ActorStore:
         gone = [key for key, value in changes.items() if value is None]
         summary = Summary(image.size, time.time())
         if image.root and image is not self._committed:
-            put[ROOT_KEY] = image.root
+            put[ROOT_KEY if image.digests else STATE_KEY] = image.root
         if image is self._committed or not (blocks or self._possible or self._loose_keys):
             self.ownership.commit(put, gone, summary)
         else:
             self._committed = None
+            gone.append(STATE_KEY if image.digests else ROOT_KEY)
             put |= self._send_all_but_last_part(blocks)
             self._commit_and_sweep(put, gone, summary, image.digests)
         self._committed = image
@@ -151,20 +153,20 @@ class ActorStore:
         garbage = [*(self._possible - needed)]
         self._present.difference_update(garbage)
         doomed = [*map(_block_key, garbage), *self._loose_keys]
-        if len(doomed) > PART_DELETIONS and garbage:
+        if len(doomed) > PART_BLOCKS and garbage:
             listed = self._list_as_loose(garbage)
             put |= listed
             doomed += listed
-        self.ownership.commit(put, gone + doomed[:PART_DELETIONS], summary)
+        self.ownership.commit(put, gone + doomed[:PART_BLOCKS], summary)
         with suppress(StaleFence):  # the save has taken effect, and the new owner deletes the rest
-            for part in _paced(_parts(doomed[PART_DELETIONS:], PART_DELETIONS)):
+            for part in _paced(_parts(doomed[PART_BLOCKS:], PART_BLOCKS)):
                 self.ownership.commit({}, part, summary)
         self._present = {*needed}
         self._possible = {*needed}
         self._loose_keys = []
 
     def _list_as_loose(self, digests: Sequence[bytes]) -> dict[str, bytes]:
-        listed = {LOOSE_PREFIX + secrets.token_hex(8): b"".join(part) for part in _parts(digests, PART_DELETIONS)}
+        listed = {LOOSE_PREFIX + secrets.token_hex(8): b"".join(part) for part in _parts(digests, LOOSE_KEY_DIGESTS)}
         self._loose_keys += listed
         return listed
 
@@ -186,4 +188,4 @@ def _paced(parts: Iterator[Sequence[Any]]) -> Iterator[Sequence[Any]]:
         began = time.monotonic()
         yield part
         if number >= UNPACED_PARTS:
-            time.sleep(min(time.monotonic() - began, 0.1))  # a longer time was an outage
+            time.sleep(min(time.monotonic() - began, 0.5))  # a longer time was an outage

@@ -30,9 +30,7 @@ class Shelf:
 
 
 def test_a_small_state_has_no_blocks():
-    shelf = Shelf()
-    shelf.save(b"stream")
-    assert not shelf.blocks
+    assert split_state(Pickled(b"stream"), Image()) == (Image(b"stream", 6), {})
 
 
 def test_a_write_to_a_large_buffer_sends_one_block_and_little_of_the_index():
@@ -72,8 +70,8 @@ def test_a_constant_is_fetched_once_and_goes_with_its_name():
     shelf.save(constants={"large": lambda: value, "empty": bytes})
     shelf.save(b"changed", constants={"large": None, "empty": None})
     assert {name: fetch() for name, fetch in shelf.loaded.constants.items()} == {"large": value, "empty": b""}
-    shelf.save(b"changed")
-    assert not shelf.blocks
+    shelf.save(b"changed", constants={"empty": None})
+    assert [*shelf.blocks.values()] == [b"changed"]
 
 
 @pytest.mark.parametrize("seed", range(10))

@@ -30,7 +30,7 @@ def small_parts(monkeypatch):
     monkeypatch.setattr(blocks, "BLOCK_BYTES", BLOCK)
     monkeypatch.setattr(blocks, "INDEX_BLOCK_BYTES", 128)
     monkeypatch.setattr(store, "PART_BLOCKS", 8)
-    monkeypatch.setattr(store, "PART_DELETIONS", 12)
+    monkeypatch.setattr(store, "LOOSE_KEY_DIGESTS", 12)
 
 
 @pytest.fixture(params=[rayraft.KeyValue, rayraft.DiskKeyValue])
@@ -44,12 +44,12 @@ class Crash(BaseException):
 
 
 class Process:
-    """Saves bytes as one buffer. It is its own codec."""
+    """Saves bytes, as a buffer if they are many. It is its own codec."""
 
     def __init__(self, kv, actor="first", identity="actor"):
         self.store = store.ActorStore(kv, identity, Owner(actor, secrets.token_hex(8), actor), self.end)
         stored = self.store.claim()
-        self.loaded = stored.state and bytes(stored.state.buffers[0])
+        self.loaded = stored.state and bytes([stored.state.stream, *stored.state.buffers][-1])
         self.keys = stored.keys
         self.saver = Saver(self.store, self, stored)
 
@@ -57,7 +57,8 @@ class Process:
         raise ProcessEnded
 
     def dump_state(self, values):
-        return Pickled(b"stream", [memoryview(values)])
+        view = memoryview(values)
+        return Pickled(b"stream", [view]) if len(view) > BLOCK else Pickled(bytes(view))
 
     def check_loads(self, state):
         pass
@@ -128,7 +129,7 @@ def test_a_crash_at_any_commit_leaves_the_old_or_the_new_state_and_no_orphans(kv
             process = Process(kv)
             assert process.loaded == process.keys["copy"]
             assert process.loaded in (old, new)
-        wanted = rng.choice([old, new, third])
+        wanted = rng.choice([old, new, third, b"small"])
         assert_no_orphans(kv, process.save(wanted))
         assert Process(kv).loaded == wanted
     assert outcomes == {False, True}
@@ -158,6 +159,15 @@ def test_a_save_has_the_bytes_of_the_moment_it_was_staged(kv):
     data[:] = bytes(len(data))
     process.commit()
     assert Process(kv).loaded == before
+
+
+def test_a_state_grows_into_blocks_and_shrinks_out_of_them(kv):
+    process = Process(kv)
+    for data in [b"small", some_blocks(random.Random(0))] * 2:
+        assert_no_orphans(kv, process.save(data))
+        assert kv.contains(PREFIX + "root") != kv.contains(PREFIX + "state")
+        process = Process(kv)
+        assert process.loaded == data
 
 
 def test_a_restart_sends_no_block_again(kv):
