@@ -83,7 +83,7 @@ def _wrap_member(cls: type, name: str) -> Any:
         return staticmethod(_wrap_without_instance(cls, name, function))
     if name.endswith("_extra_state") and getattr(member, "__module__", "") == "torch.nn.modules.module":
         return None  # a Module would take the wrapper for an override, and `state_dict` would fail
-    method = getattr(cls, name, None)
+    method: Any = getattr(cls, name, None)
     if not hasattr(type(member), "__get__") or not (inspect.isfunction(method) or _is_compiled_function(method)):
         return None
     is_query = _is_query(cls, name, method)

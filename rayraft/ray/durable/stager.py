@@ -112,13 +112,14 @@ class Stager:
             has_changed = revision != self._saver.revision
             if has_changed:
                 self._blame([*self._turns.moving(), *self._turns.ran()], ended)
-            entries = self._interruptions()
+            entries = {}
             if has_changed:  # for the calls that have ended during the pickling
                 late = self._outcomes.deferred()
-                entries |= {task: dump_interruption(count_items(late[task])) for task in late.keys() - deferred.keys()}
+                entries = {task: dump_interruption(count_items(late[task])) for task in late.keys() - deferred.keys()}
             entries |= deferred
             entries |= self._outcomes_of(ended, has_changed)
         self._saver.stage_keys(self._outcomes.add(entries))
+        self._stage_interruptions(ended)
         self._turns.note_save(ran, positions)
         staged = Staged(self._saver.saved, self._saver.revision, saved != self._saver.saved)
         for call in ended:
@@ -167,11 +168,19 @@ class Stager:
                 if call not in ended:
                     self._blamed.add(call)
 
+    def _stage_interruptions(self, ended: list[Call]) -> None:
+        for call in ended:
+            self._blamed.discard(call)
+        for _ in range(ATTEMPTS):  # each addition to the log may push older entries out
+            if not (entries := self._interruptions()):
+                return
+            self._saver.stage_keys(self._outcomes.add(entries))
+
     def _interruptions(self) -> dict[str, bytes]:
         """Return the entries of the blamed calls that the log lacks. A long call outlasts its entry."""
         entries = {}
         for call in [*self._blamed] if self._blamed else []:
-            if call.staged is not None or call.is_deferred:
+            if call.is_deferred:
                 self._blamed.discard(call)
                 continue
             if call.items > call.stored_items:

@@ -9,6 +9,7 @@ import urllib.request
 from fastapi import FastAPI
 from ray import serve
 from ray.exceptions import RayActorError
+from starlette.responses import StreamingResponse
 
 import rayraft
 from tests.support import HANG_TIMEOUT, until
@@ -57,6 +58,20 @@ class Site:
         return os.getpid()
 
 
+@serve.deployment(**ONE_REPLICA)
+@rayraft.durable("requests", store="serve-store", save_every=3600)
+class Chat:
+    def __init__(self):
+        self.requests = 0
+
+    async def __call__(self, request):
+        async def words():
+            self.requests += 1
+            yield str(self.requests)
+
+        return StreamingResponse(words())
+
+
 def post(path):
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     with opener.open(f"http://127.0.0.1:{sys.argv[1]}{path}", b"", HANG_TIMEOUT) as response:
@@ -91,6 +106,11 @@ def main():
     kill(*replicas)
     assert total.remote(1).result() == 7
     assert post("/async/c") == ["a", "b", "c"]
+
+    for requests in 1, 2:  # a replica that Serve stops saves at once
+        serve.run(Chat.bind(), name="chat", route_prefix="/chat")
+        assert post("/chat") == requests
+        serve.delete("chat")
 
 
 if __name__ == "__main__":

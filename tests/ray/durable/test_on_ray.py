@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import os
+import threading
 
 import pytest
 import ray
+from ray.dag import InputNode
 
 import rayraft
+from rayraft.ray.durable.states import list_states
 from tests.support import until
 
 RESTARTING = {"num_cpus": 0, "max_restarts": -1, "max_task_retries": -1}
@@ -110,7 +113,7 @@ def test_a_synchronous_actor(create, store):
     restart(log)
     assert ray.get(log.use_held.remote()) == ("a value", ["elsewhere"])
     assert ray.get(log.ends.remote()) == ["a", "d"]
-    assert {"durable/{log}/state", "durable/{other\\/team/log}/state"} <= {key for key, _ in store.scan()}
+    assert {"log", "other\\/team/log"} <= {state.identity for state in list_states(store)}
 
     with pytest.raises(ray.exceptions.RayActorError):
         ray.get(log.stop.remote())
@@ -163,6 +166,67 @@ def test_an_async_actor(create):
     assert ray.get(rival.read.remote()) == ["cancelled", "a", "a", "b"]
     with pytest.raises(rayraft.StaleFence, match=rival._actor_id.hex()):
         ray.get(gate.enter.remote("too late"))
+
+
+def make_tally(key, **options):
+    @rayraft.durable("count", store="durable-store", key=key, **options)
+    class Tally:
+        def __init__(self):
+            self.count = 0
+
+        def add(self):
+            self.count += 1
+            return self.count
+
+        def __iadd__(self, amount):
+            self.count += amount
+
+        def stream(self):
+            for _ in range(3):
+                yield self.add()
+            threading.Event().wait()
+
+        def __ray_shutdown__(self):
+            self.count += 100
+
+    return Tally
+
+
+def test_a_special_method_a_compiled_graph_and_an_interrupted_stream(create):
+    tally = create(make_tally("tally"), max_concurrency=2)
+    ray.get(tally.__iadd__.remote(10))
+    stream = tally.stream.remote()
+    assert [ray.get(next(stream)) for _ in range(3)] == [11, 12, 13]
+    restart(tally)
+    with pytest.raises(rayraft.CommandFailed, match="does not run again"):
+        ray.get(next(stream))
+
+    successor = create(make_tally("tally"))
+    with InputNode() as amount:
+        graph = successor.__iadd__.bind(amount).experimental_compile()
+    try:
+        for _ in range(2):
+            ray.get(graph.execute(1))
+        assert ray.get(create(make_tally("tally")).add.remote()) == 16
+    finally:
+        graph.teardown()
+
+
+def test_a_clean_exit_saves_at_once(store):
+    cls = ray.remote(num_cpus=0)(make_tally("leaving", save_every=3600))
+
+    def saved_at():
+        return next(state.saved_at for state in list_states(store) if state.identity == "leaving")
+
+    tally = cls.remote()
+    assert ray.get(tally.add.remote()) == 1
+    before = saved_at()
+    del tally
+    until(lambda: saved_at() != before, "the last save")
+    tally = cls.remote()
+    assert ray.get(tally.add.remote()) == 102
+    ray.wait([tally.__ray_terminate__.remote()])
+    assert ray.get(cls.remote().add.remote()) in (103, 203)  # the hook runs after the caller has heard of the exit
 
 
 def test_a_missing_store_stops_the_actor_with_the_remedy(create):

@@ -12,6 +12,7 @@ import ray
 
 import rayraft
 from rayraft.lab.ports import reserve_port
+from rayraft.ray.durable.states import list_states
 
 ROOT = Path(__file__).parents[3]
 
@@ -22,5 +23,8 @@ def test_handles_and_routes_keep_the_state_through_kills(start_group):
     environment = os.environ | {"RAY_ADDRESS": ray.get_runtime_context().gcs_address}
     command = [sys.executable, "-m", "tests.ray.durable.serving", str(reserve_port())]
     subprocess.run(command, cwd=ROOT, env=environment, check=True)
-    states = {key for key, _ in store.scan() if key.endswith("/state")}
-    assert states == {"durable/{serve/shop/Site}/state", "durable/{serve/shop/Total}/state"}
+    assert {state.identity for state in list_states(store)} == {
+        "serve/shop/Site",
+        "serve/shop/Total",
+        "serve/chat/Chat",
+    }
