@@ -280,7 +280,7 @@ held_results = []  # an object lives only while some process holds its reference
 
 def call_task_store(store, number, directory):
     before = get(store.all_states.remote())
-    earlier = None if number == NEW_CLUSTER else get(store.results_of.remote(number - 1))
+    earlier = get(store.results_of.remote(number - 1))
     held_results.append(ray.put(f"the result of task {number}"))
     get(store.update.remote(number - 1, "archived"))
     get(store.update.remote(number, "done", held_results[-1:]))
@@ -512,10 +512,8 @@ def second_cluster(trial):
 
 
 def check_references_to_the_first_cluster(tasks):
-    with pytest.raises(rayraft.Unreadable, match="saved in an earlier Ray cluster"):
-        get(tasks.results_of.remote(0))
-    with pytest.raises(rayraft.Unreadable, match="saved in an earlier Ray cluster"):
-        ray.get(get(tasks.references_of.remote(0)), timeout=HANG_TIMEOUT)
+    assert get(tasks.results_of.remote(0)) == ["the result of task 0"]
+    assert ray.get(get(tasks.references_of.remote(0)), timeout=HANG_TIMEOUT) == ["the result of task 0"]
     with pytest.raises(rayraft.Unreadable, match="from a different Ray cluster"):
         get(tasks.ask_cache.remote())
 
