@@ -42,6 +42,7 @@ class Rules:
         self.actor = actor
         self.script_classes = script_classes
         self.lasting_actors: set[Any] = set()  # the IDs of those that outlive this process
+        self.importable: dict[int, Any] = {}  # classes and functions, by ID; finding that out is slow
         self._chosen: dict[int, tuple[type, Rule | None]] = {}  # by ID, because a class can be unhashable
 
     def rule_for(self, kind: type) -> Rule | None:
@@ -119,9 +120,15 @@ class Dump:
         return reduce
 
     def reduce_code(self, code: Any) -> Any:
+        if id(code) in self._rules.importable:
+            return NotImplemented
         if code is type(self._rules.actor):
             return type, (self._rules.actor,)
+        if isinstance(code, type) and (prepared := self._rules.script_classes.reduce_own(code)) is not None:
+            return prepared
         reduced = self._cloudpickle_code(code)
+        if reduced is NotImplemented:
+            self._rules.importable[id(code)] = code
         if reduced is NotImplemented or reduced[0] not in _SKELETON_MAKERS:
             return reduced
         make, (*arguments, _), *rest = reduced

@@ -40,12 +40,12 @@ class ScriptClasses:
     def __init__(
         self,
         pickles: dict[str, bytes] | None = None,
-        ray_ids: Mapping[str, str] = {},
+        ray_ids: Mapping[str, str] | None = None,
         renamed: Mapping[str, str] = {},
     ) -> None:
         self._pickles = pickles  # by qualified name; None in the script's own process
-        self._ray_ids = ray_ids  # by qualified name, which Ray does not send
-        self._names = {ray_id: name for name, ray_id in ray_ids.items()}
+        self._ray_ids = ray_ids  # by qualified name, which Ray does not send; None if no script has created the actor
+        self._names = {ray_id: name for name, ray_id in (ray_ids or {}).items()}
         self._renamed = renamed  # qualified names, by former name with its module
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -57,6 +57,17 @@ class ScriptClasses:
         """Return the fields of an `Identity`."""
         ray_id = private.id_of_class(cls)
         return self._names.get(ray_id or "") or _qualified_name(cls), ray_id in self._names, ray_id
+
+    def reduce_own(self, cls: type) -> tuple[Any, ...] | None:
+        """Reduce a class of the script to its name and the pickle that came with it, which spares pickling its code."""
+        ray_id = private.id_of_class(cls) if self._names and cls.__module__ == MAIN_MODULE else None
+        name = self._names.get(ray_id or "", "")
+        pickled = (self._pickles or {}).get(name)
+        return None if pickled is None else (load_script_class, (cls.__name__, name, ray_id, pickled))
+
+    def load_own(self, short_name: str, name: str, ray_id: str, pickled: bytes) -> Any:
+        found = self.find(MAIN_MODULE, short_name, Identity(name, True, ray_id))
+        return pickle.loads(pickled) if found is None else found
 
     def find_renamed(self, module: str, name: str) -> type | None:
         outer, _, own = f"{module}.{name}".rpartition(".")
@@ -79,7 +90,7 @@ class ScriptClasses:
         if stored.name is None:
             return only or in_script
         found = in_script or private.class_with_id(stored.ray_id or "") or only
-        if found is None and stored.is_in_script and name not in self._ray_ids:
+        if found is None and stored.is_in_script and self._ray_ids is not None and name not in self._ray_ids:
             raise Unreadable(
                 f"the state has instances of {name}, which the actor's script no longer defines. Define it before the "
                 f'actor is created, or decorate its successor with @rayraft.renamed_from("{module}.{name}")'
@@ -90,11 +101,16 @@ class ScriptClasses:
         if not name:
             return None
         # Loading a class that is already here would replace its methods and their globals.
-        if (present := private.class_with_id(self._ray_ids.get(name, ""))) is not None:
+        if (present := private.class_with_id((self._ray_ids or {}).get(name, ""))) is not None:
             return present
         with suppress(Exception):  # the class was not sent, or needs a package that only the driver has
             return pickle.loads((self._pickles or {})[name])  # type: ignore[no-any-return]
         return None
+
+
+def load_script_class(short_name: str, name: str, ray_id: str, pickled: bytes) -> Any:
+    """Stored pickles name this function, and `ScriptUnpickler` replaces it with `ScriptClasses.load_own`."""
+    return pickle.loads(pickled)
 
 
 class ScriptUnpickler(ClassMappingUnpickler):
@@ -112,6 +128,8 @@ class ScriptUnpickler(ClassMappingUnpickler):
         self._actor = actor
 
     def find_class(self, module: str, name: str) -> Any:
+        if (module, name) == (__name__, load_script_class.__name__):
+            return self._classes.load_own
         found = super().find_class(module, name)
         return with_current_methods(found, self._actor) if name == "_builtin_type" else found
 
@@ -153,7 +171,7 @@ class _LimitedBuffer(io.BytesIO):
 
 def _collect_script_classes() -> tuple[Any, ...]:
     """Return the arguments of `ScriptClasses`. Each class has its own pickle, so a worker loads only what it needs."""
-    if _is_collecting.get():  # a class refers to the actor's class
+    if _is_collecting.get() or private.is_ray_worker():  # a class refers to the actor's class, or there is no script
         return ({},)
     classes = dict(_script_classes())
     dump_class = private.class_dumper()

@@ -17,18 +17,20 @@ from rayraft.machine.pickling.arguments import PICKLE_PROTOCOL, PLAIN_TYPES
 from rayraft.machine.pickling.external_objects import Foreign, open_if_possible
 from rayraft.machine.pickling.fidelity.fallback import load_with_fallback
 from rayraft.machine.pickling.fidelity.identity import Owner
-from rayraft.machine.pickling.fidelity.losses import Losses, not_rebuilt
+from rayraft.machine.pickling.fidelity.losses import LossCounts, Losses, not_rebuilt
 from rayraft.machine.pickling.fidelity.reducer import Reduce
 from rayraft.machine.pickling.out_of_band import Loaders, SplittingSink
 from rayraft.machine.pickling.recursion import is_recursion_error, save_to_bytes, with_deep_stack
 from rayraft.machine.pickling.unpicklable import describe_unpickle_error, path_to
 from rayraft.ray.durable import references
+from rayraft.ray.durable.declaration import CLASS_PREFIX, DECLARATION_ATTRIBUTE
 from rayraft.ray.durable.reducers import Dump, Refused, Rules, load_method, the_actor
 from rayraft.ray.durable.references import Constants, References, load_reference, reduce_without_value
 from rayraft.ray.durable.script_classes import ScriptClasses, ScriptUnpickler
 from rayraft.ray.durable.trials import ActorStandIn, TouchedTheActor, Trials, load_method_in_trial
 
 _FIRST_ITEMS = ""  # a key beside the attributes; see `_with_first_items`
+_SMALL_STATE_BYTES = 16 << 10
 _LONG_CONTAINER = 256
 _CONTAINERS = frozenset({id(list), id(dict), id(deque)})
 _REMEDY = (
@@ -46,7 +48,7 @@ class Findings(NamedTuple):
     constants: Constants
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class Pickled:
     """A state, in the parts that are stored separately."""
 
@@ -67,6 +69,7 @@ class Codec:
         self._rules = Rules(actor, script_classes)
         self._references = References(self._dump_whole)
         self._trials = Trials()
+        self._was_small_and_plain = False
 
     # --- results ------------------------------------------------------------------------------------------------------
 
@@ -89,19 +92,25 @@ class Codec:
 
     def dump_state(self, values: Mapping[str, Any]) -> Pickled:
         """Pickle the attributes together, so that they keep sharing objects. Raise BadCall."""
+        if self._was_small_and_plain and (stream := _dump_if_small_and_plain(values)) is not None:
+            return Pickled(stream)
         constants = self._references.new_constants()
         dump = Dump(self._rules, partial(self._references.reduce, constants), is_state=True)
         try:
             sink, losses = _split(dump, _with_first_items(values))
         except Exception as error:
-            raise self._refusal(self._explain(values, dump.culprit, error)) from error
-        return Pickled(b"".join(sink.parts), sink.buffers, constants, Findings(values, dump.kinds, losses, constants))
+            failing = [name for name, value in values.items() if not self._can_dump(value)]
+            raise self._refusal(self._explain(values, dump.culprit, error, failing), failing) from error
+        stream = b"".join(sink.parts)
+        self._was_small_and_plain = not dump.kinds and not sink.buffers and len(stream) < _SMALL_STATE_BYTES
+        if self._was_small_and_plain:  # an unchanged state must give the same bytes next time
+            stream = _dump_if_small_and_plain(values) or stream
+        return Pickled(stream, sink.buffers, constants, Findings(values, dump.kinds, losses, constants))
 
-    def _explain(self, values: Mapping[str, Any], culprit: Any, error: Exception) -> str:
+    def _explain(self, values: Mapping[str, Any], culprit: Any, error: Exception, failing: list[str]) -> str:
         path = None if culprit is None else path_to(culprit, values, self._actor)
         if path is None:  # it is made by a ``__getstate__``, or is not what has failed
-            name = next((name for name, value in values.items() if not self._can_dump(value)), None)
-            place = self._place(name, "")
+            place = self._place(next(iter(failing), None), "")
         else:
             place = self._place(path[0], f"{path[1]} is a {type(culprit).__name__}")
         if isinstance(error, Refused):
@@ -125,10 +134,15 @@ class Codec:
     def _dump_aside(self, value: Any) -> tuple[SplittingSink, Losses]:
         return _split(Dump(self._rules, reduce_without_value, is_state=True), value)
 
-    def _refusal(self, problem: str) -> BadCall:
+    def _refusal(self, problem: str, failing: Sequence[str] = ()) -> BadCall:
+        declaration = getattr(type(self._actor), DECLARATION_ATTRIBUTE, None)
+        decorator = ""
+        if failing and declaration is not None:
+            decorator = f". This decorator saves the rest:\n    {declaration.as_source(transient=failing)}"
         return BadCall(
             f"{problem}. This call's changes are not saved, although they stay in memory. Calls fail for as long as "
             "the state cannot be saved; ray.kill(actor, no_restart=False) returns the actor to its last saved state"
+            f"{decorator}"
         )
 
     # --- checking a state ---------------------------------------------------------------------------------------------
@@ -136,9 +150,10 @@ class Codec:
     def check_loads(self, pickled: Pickled) -> None:
         """Raise BadCall if a restart would not load the result of `dump_state`, or would change its behavior."""
         findings = pickled.findings
-        assert findings is not None
+        if findings is None:  # built-in data
+            return
         self._references.keep_only(findings.constants)  # only now is the dump known to be of the whole state
-        lost = findings.losses.by_attribute(SimpleNamespace(**findings.values)) if findings.losses.found else None
+        lost = _by_attribute(findings.losses, findings.values) if findings.losses.found else None
         copy = None
         if self._trials.is_needed(findings.kinds):
             try:
@@ -148,11 +163,11 @@ class Codec:
             self._trials.record_success(findings.kinds)
         if lost and copy is not None:  # a ``__setstate__`` may have made up for it
             _, losses_of_copy = self._dump_aside(copy)
-            lost = not_rebuilt(lost, losses_of_copy.by_attribute(SimpleNamespace(**copy)))
+            lost = not_rebuilt(lost, _by_attribute(losses_of_copy, copy))
         if lost:
             attribute, loss = min(lost)
-            places = (path_to(obj, findings.values, self._actor) for obj, kind in findings.losses.found if kind == loss)
-            path = next((path[1] for path in places if path and path[0] == attribute), "the state")
+            culprit = next(obj for obj, kind in findings.losses.found if kind == loss)
+            _, path = path_to(culprit, findings.values, self._actor) or ("", attribute or "the state")
             raise self._refusal(
                 f"{path} of {type(self._actor).__name__} would behave differently after a restart, because pickling "
                 f"does not preserve {loss.what}. {loss.remedy}, or list the attribute in transient="
@@ -163,6 +178,7 @@ class Codec:
         live: Loaders = {
             (references.__name__, references.load_constant.__name__): lambda name, *_: constants.references[name],
             (load_method.__module__, load_method.__name__): load_method_in_trial,
+            (Foreign.__module__, Foreign.__name__): Foreign,  # opening a handle makes Ray load its class again
         }
         try:
             try:
@@ -207,15 +223,39 @@ class Codec:
             return io.BufferedReader(io.BytesIO(data))  # lets the unpickler read ahead, although there are no frames
 
         substitutes: Loaders = {
-            **loaders,
             (the_actor.__module__, the_actor.__name__): lambda: actor,
             (Foreign.__module__, Foreign.__name__): open_if_possible,
             # States of rayraft 1.3 have these names.
             (__name__, the_actor.__name__): lambda: actor,
             (__name__, load_reference.__name__): load_reference,
+            **loaders,
         }
         unpickler = ScriptUnpickler(open_stream(), substitutes, self._script_classes, actor)
         return Owner(type(self._actor)).load(load_with_fallback, unpickler, open_stream)
+
+
+def _by_attribute(losses: Losses, values: Mapping[str, Any]) -> LossCounts:
+    """A saved class attribute is restored in its class, so the code finds the same object as the state."""
+    counts = losses.by_attribute(SimpleNamespace(**values))
+    for name, loss in [*counts]:
+        if loss.may_be_code and name.startswith(CLASS_PREFIX):
+            del counts[name, loss]
+    return counts
+
+
+class _PlainPickler(pickle.Pickler):
+    def reducer_override(self, obj: Any) -> Any:
+        raise pickle.PicklingError("not built-in data")
+
+
+def _dump_if_small_and_plain(values: Mapping[str, Any]) -> bytes | None:
+    """Skip the preparations of a `Dump`, which take longer than pickling a few numbers and strings."""
+    stream = io.BytesIO()
+    try:
+        _PlainPickler(stream, PICKLE_PROTOCOL).dump({**values})
+    except Exception:  # the full dump reports any that matters
+        return None
+    return stream.getvalue() if stream.tell() < _SMALL_STATE_BYTES else None
 
 
 def _split(dump: Dump, value: Any) -> tuple[SplittingSink, Losses]:
