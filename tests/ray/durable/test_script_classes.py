@@ -71,6 +71,19 @@ def test_a_class_that_has_left_the_script_is_refused_until_it_has_a_successor(ru
     assert type(codec.load_state(stored)["draft"]) is new.Letter
 
 
+def test_a_sentinel_of_the_script_keeps_its_identity_in_a_worker(run):
+    def start():
+        script, _ = run("UNSET = object()\nclass Trainer:\n    def is_new(self): return self.best is UNSET")
+        script.__file__ = "/site-packages/ray/default_worker.py"
+        actor = type("Trainer", (script.Trainer,), {"__ray_actor_class__": script.Trainer, "__module__": "train"})()
+        return script, Codec(actor, ScriptClasses())
+
+    old, codec = start()
+    stored = save(codec, best=old.UNSET)
+    new, codec = start()
+    assert codec.load_state(stored)["best"] is new.UNSET
+
+
 def test_a_class_of_a_caller_keeps_its_stored_code(run):
     _, codec = run("")
     caller, _ = run("class Quote:\n    def price(self): return 7")

@@ -53,6 +53,7 @@ def constants_in_use(cls: type) -> set[int]:
 
 def _search(cls: type, skips: Callable[[Any, str], bool]) -> tuple[dict[str, Any], list[Any]]:
     """Return the constants by name, and the classes, functions and modules that were searched for them."""
+    cls = vars(cls).get("__ray_actor_class__", cls)  # a worker names its subclass's module after the script's file
     found: dict[str, Any] = {}
     scopes: list[Any] = [base for base in cls.__mro__ if _is_user_code(base, cls)]
     seen = set(map(id, scopes))
