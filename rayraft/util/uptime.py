@@ -12,7 +12,8 @@ from functools import partial
 # Python-level function. Unlike the usual clocks, it is not wrapped in a process that runs a user's class.
 uptime: Callable[[], float]
 if sys.platform == "linux":
-    uptime = partial(time.clock_gettime, time.CLOCK_BOOTTIME)
+    _CLOCK_BOOTTIME = 7  # a Python built with old headers lacks the name, as do some from conda-forge
+    uptime = partial(time.clock_gettime, _CLOCK_BOOTTIME)
 elif sys.platform == "darwin":
     uptime = partial(time.clock_gettime, time.CLOCK_MONOTONIC)  # `time.monotonic` uses another clock on macOS
 else:

@@ -1,0 +1,18 @@
+"""The clock for leases works in a Python that was built with old system headers."""
+
+from __future__ import annotations
+
+import runpy
+import sys
+import time
+
+import pytest
+
+from rayraft.util import uptime
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has this clock")
+def test_uptime_reads_the_boot_clock_if_python_lacks_its_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    boot_clock = time.CLOCK_BOOTTIME
+    monkeypatch.delattr(time, "CLOCK_BOOTTIME")
+    assert runpy.run_path(uptime.__file__)["uptime"].args == (boot_clock,)
