@@ -90,7 +90,7 @@ def ray_node(words: list[str], port: int) -> Iterator[None]:
     """Run a `ray start` of the page in the foreground. The head gets free ports, so that tests can run side by side."""
     (single_computer_options,) = [code for code in INLINE_CODE if code.startswith("--num-cpus")]
     words = [word.replace("HEAD:6379", f"127.0.0.1:{port}") for word in words]
-    words += [*single_computer_options.split(), "--block"]
+    words += [*single_computer_options.split(), "--block", "--include-log-monitor=false"]
     if "--head" in words:
         words += [f"--port={port}", f"--ray-client-server-port={reserve_port()}", "--include-dashboard=false"]
     with tempfile.NamedTemporaryFile() as output:

@@ -42,6 +42,7 @@ if is_started_by_ray() and "UNMODIFIED_WORKER" not in os.environ:
     # It imports pydantic, Starlette, PyArrow and NumPy if they are installed, to register serializers for them.
     addons = sys.modules["ray.util.serialization_addons"] = ModuleType("ray.util.serialization_addons")
     vars(addons)["apply"] = lambda context: None
+    sys.modules["ray.serve.scripts"] = None  # `ray start` would import all of Ray Serve and pandas for `ray serve`
     defer_import("requests")
     defer_import("wcwidth")
     gc.set_threshold(100_000)  # imports make no garbage, and a node sets its own threshold
