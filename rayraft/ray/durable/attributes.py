@@ -12,6 +12,7 @@ from typing import Any
 
 from rayraft.errors import BadCall, BadConfiguration
 from rayraft.machine.pickling.waitables import take_over_waiters
+from rayraft.ray.durable import stale_references
 from rayraft.ray.durable.constants import ClassAttributes, is_borrowed_handle, is_immutable, is_lock, is_same
 from rayraft.ray.durable.declaration import CLASS_PREFIX, DELETED, DROPPED_PREFIX, RESTORED_HOOK, Declaration
 from rayraft.ray.durable.instance import Instance
@@ -38,6 +39,7 @@ class SavedAttributes:
         self._changed_in_class: list[str] = []  # without names, a class attribute is saved once it has changed
         self.dropped: dict[str, bytes] = {}  # stored attributes that the class no longer saves, each pickled once
         self._is_restoring = False
+        self._replaced: dict[str, Any] = {}  # the attributes before `restore`, until `finish_restoring`
         present = self._instance.view().copy()
         self._initial_names = [*present]
         self._watch(present)
@@ -160,6 +162,7 @@ class SavedAttributes:
     def restore(self, values: Mapping[str, Any]) -> None:
         """Replace the attributes. Call `finish_restoring` when the hook has run."""
         self._is_restoring = True
+        self._replaced = self._instance.view().copy()
         for key, value in values.items():
             if key == DELETED:
                 self._delete(value)
@@ -173,11 +176,20 @@ class SavedAttributes:
     def finish_restoring(self) -> None:
         """Accept what the hook has bound, because it does so at every restart."""
         self._is_restoring = False
+        self._check_transient()
         if self._declaration.saves_all:
             return
         present = self._instance.view().copy()
         self._declared |= {name for name, value in present.items() if not self._is_constant(value)}
         self._watch(present)
+
+    def _check_transient(self) -> None:
+        present = self._instance.view().copy()
+        transient = {name: present.pop(name) for name in self._declaration.transient if name in present}
+        kept = stale_references.values_to_keep(self._actor, transient, self._replaced, present)
+        self._replaced = {}
+        for name, value in kept.items():
+            self._instance.put(name, value)
 
     def _saves(self, key: str) -> bool:
         name = key.removeprefix(CLASS_PREFIX)

@@ -60,7 +60,7 @@ class ActorStore:
 
     @property
     def delete_command(self) -> str:
-        return f"rayraft delete {self._connection.name} {shlex.quote(self._prefix)} --prefix"
+        return f"rayraft delete {shlex.quote(self._connection.name)} --actor {shlex.quote(self.identity)}"
 
     # --- loading ------------------------------------------------------------------------------------------------------
 

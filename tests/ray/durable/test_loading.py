@@ -192,7 +192,7 @@ def test_a_state_that_cannot_be_loaded_stops_the_new_actor_and_not_the_old(fake,
     fake.call(old.add)
     before = fake.store.scan()
     monkeypatch.setattr(Fragile, "is_broken", True)
-    with pytest.raises(rayraft.Unreadable, match=r"gone.*rayraft delete actors 'durable/\{actor\}/' --prefix"):
+    with pytest.raises(rayraft.Unreadable, match=r"gone.*rayraft delete actors --actor actor"):
         fake.start(Counter, actor_id="second")
     assert fake.store.scan() == before
     monkeypatch.setattr(Fragile, "is_broken", False)  # the old process has the old code
