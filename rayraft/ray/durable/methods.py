@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
-import itertools
 import types
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import contextmanager
@@ -341,7 +340,8 @@ async def _close_async(generator: Any) -> NoReturn:
 def _repeat_failure(call: Call, failure: Outcome) -> Iterator[Any]:
     """Fail every item that the caller may have. Ray skips those, and would take an earlier error for a normal end."""
     call.keeper.finish(call, failure)
-    yield from itertools.repeat(hosting.as_failed_item(failure.value), call.items)
+    for _ in range(call.items):
+        yield hosting.as_failed_item(failure.value)
     raise failure.value
 
 
