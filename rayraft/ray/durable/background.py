@@ -11,7 +11,7 @@ from rayraft.errors import StaleFence
 from rayraft.ray.durable.saver import Saver
 
 log = logging.getLogger("rayraft")
-RUN_TIME_PER_PAUSE = 4  # the actor runs at least this many times as long as pickling has paused it
+RUN_TIME_PER_PAUSE = 4  # if the interval allows, the actor runs this many times as long as pickling has paused it
 
 
 class BackgroundSaves:
@@ -60,11 +60,15 @@ class BackgroundSaves:
             self._has_failed = False
 
     def delay_after(self, duration: float) -> float:
-        """Return the time from the end of a save that took this long to the next one."""
+        """Return the time from the end of a save that took this long to the next one.
+
+        Calls run from the end of one pause to the next, for no longer than the interval, since that bounds the loss.
+        """
         pause = self._saver.staging_seconds
-        shortest = RUN_TIME_PER_PAUSE * pause
-        if shortest > self._interval and not self._has_warned_of_pauses:
+        if pause > self._interval and not self._has_warned_of_pauses:
             self._has_warned_of_pauses = True
-            text = "a save pauses this actor for %.2g s, so it saves every %.2g s, although save_every is %g"
-            log.warning(text, pause, duration + shortest, self._interval)
-        return max(self._interval - duration, shortest)
+            text = "a save pauses this actor for %.2g s, which is most of its time. Raise save_every, which is %g"
+            log.warning(text, pause, self._interval)
+        wanted = max(self._interval - pause, RUN_TIME_PER_PAUSE * pause)
+        sending = duration - pause
+        return max(0.0, min(wanted, self._interval) - sending)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import sys
 import threading
 import types
@@ -24,6 +25,8 @@ from rayraft.ray.durable.turns import Turns
 from rayraft.ray.durable.user_lock import UserLock, locks_of
 from rayraft.ray.durable.values import Codec
 
+log = logging.getLogger("rayraft")
+SLOW_SAVE_SECONDS = 0.1
 LOOP_CHECK_SECONDS = 1.0  # an event loop may stop before it has run a background save
 
 
@@ -65,6 +68,7 @@ class Keeper:
             self._background = BackgroundSaves(self._save_in_background, saver, declaration.save_every)
         self._has_waited: dict[Method | None, bool] = {}  # for each coroutine method that has run
         self._has_only_read: dict[Method | None, bool] = {}  # for each query that has run
+        self._has_warned = False
 
     # --- starting a call ----------------------------------------------------------------------------------------------
 
@@ -169,10 +173,23 @@ class Keeper:
         except Exception as error:
             self._defer(call, Outcome(error, is_error=True), is_step=False)
             raise
+        if self._stager.usual_seconds > SLOW_SAVE_SECONDS:
+            self._warn_of_slow_saves()
         if is_serial_query:
             self._has_only_read[call.method] = self._has_only_read.get(call.method, True) and not call.has_changed
             call.is_query = not call.has_changed
         return staged
+
+    def _warn_of_slow_saves(self) -> None:
+        if self._background is None and not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "every call of %s spends %.1f s on pickling its state. Mark the methods that only read with "
+                "@rayraft.query. If a crash may lose the last seconds of changes, pass save_every=SECONDS to "
+                "@rayraft.durable",
+                type(self.actor).__name__,
+                self._stager.usual_seconds,
+            )
 
     def _is_serial(self) -> bool:
         """Return whether nothing else changes the state while a call runs. Ray then uses the main thread."""

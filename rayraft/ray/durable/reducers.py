@@ -5,6 +5,7 @@ That is references to the actor itself, Ray's objects, and objects that calls wa
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from functools import cached_property, partial
 from types import FunctionType, MethodType
@@ -76,6 +77,8 @@ class Rules:
             return lambda dump, shared: shared
         if (registered := _registered_reducer(kind)) is not None:
             return lambda dump, _: registered
+        if kind in (type(sys.stdout), type(sys.stderr)):
+            return lambda dump, _: _reduce_stream
         return None
 
 
@@ -168,6 +171,14 @@ def _registered_reducer(kind: type) -> Reduce | None:
         return ValuePickler.dispatch_table[kind]  # type: ignore[no-any-return]
     except (KeyError, TypeError):  # the latter for an unhashable class
         return None
+
+
+def _reduce_stream(stream: Any) -> Any:
+    """Ray wraps a worker's standard streams, which progress bars and log handlers hold."""
+    for name in ("stdout", "stderr"):
+        if stream is getattr(sys, name):
+            return getattr, (sys, name)
+    return stream.__reduce_ex__(PICKLE_PROTOCOL)
 
 
 def _reduce_storage(shared: Reduce, storage: Any) -> Any:

@@ -56,8 +56,13 @@ class Stager:
         self._next_probe_at = -math.inf
 
     @property
+    def usual_seconds(self) -> float:
+        """How long a pickle takes, leaving out a single slow one."""
+        return min(self._durations)
+
+    @property
     def is_cheap(self) -> bool:
-        return min(self._durations) < CHEAP_SECONDS
+        return self.usual_seconds < CHEAP_SECONDS
 
     def nothing_new(self) -> Staged:
         return Staged(self._saver.saved, self._saver.revision, is_new=False)

@@ -138,11 +138,13 @@ class Codec:
         declaration = getattr(type(self._actor), DECLARATION_ATTRIBUTE, None)
         decorator = ""
         if failing and declaration is not None:
-            decorator = f". This decorator saves the rest:\n    {declaration.as_source(transient=failing)}"
+            decorator = (
+                f". If a restart may reset all of {', '.join(f'self.{name}' for name in failing)}, use this decorator:"
+                f"\n    {declaration.as_source(transient=failing)}"
+            )
         return BadCall(
-            f"{problem}. This call's changes are not saved, although they stay in memory. Calls fail for as long as "
-            "the state cannot be saved; ray.kill(actor, no_restart=False) returns the actor to its last saved state"
-            f"{decorator}"
+            f"{problem}. Nothing was saved. A running actor's calls fail for as long as its state cannot be saved, and "
+            f"ray.kill(actor, no_restart=False) returns it to its last saved state{decorator}"
         )
 
     # --- checking a state ---------------------------------------------------------------------------------------------

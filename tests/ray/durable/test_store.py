@@ -268,8 +268,10 @@ def test_background_saves_are_behind_from_a_failure_until_a_success(kv, caplog):
     assert caplog.text.count("background save has failed") == 1
 
 
-@pytest.mark.parametrize(("pause", "duration", "delay"), [(0.1, 0.25, 0.75), (0.1, 5.0, 0.4), (2.0, 3.0, 8.0)])
-def test_background_saves_keep_the_interval_unless_pauses_would_dominate(kv, pause, duration, delay):
+@pytest.mark.parametrize(
+    ("pause", "duration", "delay"), [(0.1, 0.25, 0.75), (0.1, 5.0, 0.0), (0.5, 0.5, 1.0), (17.0, 17.25, 0.75)]
+)
+def test_background_saves_never_leave_a_change_unsaved_for_longer_than_the_interval(kv, pause, duration, delay):
     saver = Process(kv).saver
     saver.staging_seconds = pause
-    assert BackgroundSaves(list, saver, 1.0).delay_after(duration) == delay
+    assert BackgroundSaves(list, saver, 1.0).delay_after(duration) == pytest.approx(delay)
