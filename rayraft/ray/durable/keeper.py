@@ -160,7 +160,8 @@ class Keeper:
             self._defer(call, outcome, is_step)
             self._saver.raise_if_fenced()
             return None
-        is_serial_query = call.is_query and self._is_serial()
+        is_serial = self._is_serial()
+        is_serial_query = call.is_query and is_serial
         if call.stored_outcome is not None or (is_serial_query and self._is_trusted(call)):
             self._turns.leave(call, is_settled=True)
             return self._stager.nothing_new()
@@ -169,7 +170,7 @@ class Keeper:
         call.outcome = None if is_step else outcome
         self._turns.leave(call)
         try:
-            staged = self._stager.stage(call)
+            staged = self._stager.stage_alone(call) if is_serial else self._stager.stage(call)
         except Exception as error:
             self._defer(call, Outcome(error, is_error=True), is_step=False)
             raise

@@ -16,7 +16,7 @@ from rayraft.machine.pickling.arguments import PICKLE_PROTOCOL, PLAIN_TYPES
 from rayraft.ray.durable.layout import OUTCOMES_PREFIX
 from rayraft.ray.durable.values import Codec
 
-PAGE_BYTES = 4 << 10  # a page is written again with each new outcome until it has this size
+PAGE_BYTES = 1 << 10  # a page is written again with each new outcome until it has this size
 MAX_CALLS = 10_000  # far more than the calls whose replies can be on their way, which is what Ray retries
 MAX_LOG_BYTES = 32 << 20
 MAX_OUTCOME_BYTES = 64 << 20

@@ -76,6 +76,11 @@ class Stager:
             with self._saver.changed:
                 return (call and call.staged) or self._stage()
 
+    def stage_alone(self, call: Call) -> Staged:
+        """Like `stage`, for an actor that runs one call at a time and has no lock, so there is nothing to wait for."""
+        with self._saver.changed:
+            return call.staged or self._stage()
+
     def stage_in_background(self) -> Staged:
         """Save between turns even with ``lock=``. A turn may need that lock, and its holder may need a turn."""
         while True:

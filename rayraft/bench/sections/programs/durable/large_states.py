@@ -6,6 +6,7 @@ from collections import Counter
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
+from statistics import fmean, median
 from typing import Any, Final
 
 import ray
@@ -39,7 +40,7 @@ VOLUME_FRACTION: Final = 0.08
 MODEL_FRACTION: Final = 0.05
 HASHES_PER_MB: Final = 1_000
 VOLUME_WRITES: Final = 10
-SAVE_EVERY_SECONDS: Final = 2.0
+INTERVALS: Final = 2.5  # of `save_every`, for which the actor is called without a break
 NEIGHBOR_RECORDS: Final = 10
 
 
@@ -56,7 +57,7 @@ def changed_blocks(plan: Plan, stage: ProgressDisplay, store: Any) -> list[Resul
         shorter = replace(plan, seconds=plan.seconds / len(ARRAY_FRACTIONS))
         with ExitStack() as stack:
             actors = {name: stack.enter_context(start) for name, start in starts.items()}
-            part, _ = _compare_writes(shorter, stage, actors, f"{size:g} MB array", f"array_{fraction * 1000:g}")
+            part = _compare_writes(shorter, stage, actors, f"{size:g} MB array", f"array_{fraction * 1000:g}")
         parts.append(part)
     note = (
         f"{BY_HAND}: compares the array with a copy, and puts the changed blocks. It has no fencing or stored results"
@@ -68,47 +69,53 @@ def background_saves(plan: Plan, stage: ProgressDisplay, store: Any) -> list[Res
     """Time writes with ``save_every``, and find the longest pause and the memory that saving adds."""
     hashes = max(1, round(plan.state_mb * HASHES_PER_MB))
     model_mb = plan.state_mb * MODEL_FRACTION
-    interval = min(SAVE_EVERY_SECONDS, plan.seconds / 2)
     parts = []
     for cls, size, title, name in (
         (SeenHashes, hashes, f"{hashes:,} hashes", "hashes"),
         (Model, model_mb, f"{model_mb:g} MB model", "model"),
     ):
-        with (
-            start_baseline_actor(durable_subclass(cls, store.name, size, interval), size) as saving,
-            start_baseline_actor(cls, size) as plain,
-        ):
-            actors = {RAYRAFT: saving, PLAIN_ACTOR: plain}
-            part, longest = _compare_writes(plan, stage, actors, f"save_every, {title}", name)
-            peaks = {system: ray.get(actor.__ray_call__.remote(_peak_memory)) for system, actor in actors.items()}
-        pauses = {system: duration_metric("", seconds) for system, seconds in longest.items()}
-        memory = {system: size_metric("", peak) for system, peak in peaks.items()}
-        parts.append(part)
-        parts.append(Results("", [Row(f"longest write, {title}", pauses), Row(f"peak memory, {title}", memory)]))
-    return [*parts, Results("", [], [f"save_every is {interval:g} s. Peak memory is that of the actor's process"])]
+        # Alternating rounds would move a part of each save into the plain actor's time.
+        with start_baseline_actor(cls, size) as plain, stage.phase(f"Saving {title} in the background"):
+            before = _measure_writes(plain, plan.seconds / 4, title, name)
+            with start_baseline_actor(durable_subclass(cls, store.name, size, plan.seconds), size) as saving:
+                during = _measure_writes(saving, INTERVALS * plan.seconds, title, name)
+            after = _measure_writes(plain, plan.seconds / 4, title, name)
+        parts.append(paired_results("", {RAYRAFT: [during, during], PLAIN_ACTOR: [before, after]}, (), True))
+    note = (
+        f"save_every is {plan.seconds:g} s, and that actor is called for {INTERVALS:g} intervals. The plain actor is "
+        "measured before and after. Peak memory is that of the actor's process"
+    )
+    return [*parts, Results("", [], [note])]
+
+
+def _measure_writes(actor: Any, seconds: float, title: str, name: str) -> Figures:
+    ray.get(actor.count.remote())  # waits for the constructor
+    latencies = time_calls(actor.write, seconds)
+    peak = ray.get(actor.__ray_call__.remote(_peak_memory))
+    return {
+        f"write p50, save_every, {title}": duration_metric(f"{name}.median", median(latencies)),
+        f"mean write, {title}": duration_metric(f"{name}.mean", fmean(latencies)),
+        f"longest write, {title}": duration_metric(f"{name}.longest", max(latencies)),
+        f"peak memory, {title}": size_metric(f"{name}.memory", peak),
+    }
 
 
 def _peak_memory(actor: Any) -> int:
     return read_process_memory(actor.pid()).high_water_mark
 
 
-def _compare_writes(
-    plan: Plan, stage: ProgressDisplay, actors: dict[str, Any], title: str, name: str
-) -> tuple[Results, dict[str, float]]:
-    """Return the row of median latencies, and each actor's longest write."""
+def _compare_writes(plan: Plan, stage: ProgressDisplay, actors: dict[str, Any], title: str, name: str) -> Results:
     writes = Counter[str]()
-    longest = dict.fromkeys(actors, 0.0)
 
     def run(system: str, seconds: float) -> Figures:
         latencies = time_calls(actors[system].write, seconds)
         writes[system] += len(latencies)
-        longest[system] = max(longest[system], *latencies)
         return median_figure(latencies, f"write p50, {title}", name)
 
     ray.get([actor.count.remote() for actor in actors.values()])  # waits for the constructors
     rounds = compare_in_rounds(plan, stage, title, {system: partial(run, system) for system in actors})
     is_intact = all(ray.get(actor.count.remote()) == writes[system] for system, actor in actors.items())
-    return paired_results("", rounds, (), is_intact), longest
+    return paired_results("", rounds, (), is_intact)
 
 
 def write_volume(plan: Plan, stage: ProgressDisplay) -> Results:
