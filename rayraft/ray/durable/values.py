@@ -6,6 +6,7 @@ import io
 import pickle
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from types import SimpleNamespace
@@ -100,7 +101,14 @@ class Codec:
             sink, losses = _split(dump, _with_first_items(values))
         except Exception as error:
             failing = [name for name, value in values.items() if not self._can_dump(value)]
-            raise self._refusal(self._explain(values, dump.culprit, error, failing), failing) from error
+            problem = self._explain(values, dump.culprit, error, failing)
+            if holders := [f"self.{name}" for name in failing if self._holds_other_data(values[name])]:
+                problem += (
+                    f". A restart would lose the rest of {', '.join(holders)} if that were transient, so omit only the "
+                    "value itself, in the __getstate__ of the object that holds it"
+                )
+                failing = []
+            raise self._refusal(problem, failing) from error
         stream = b"".join(sink.parts)
         self._was_small_and_plain = not dump.kinds and not sink.buffers and len(stream) < _SMALL_STATE_BYTES
         if self._was_small_and_plain:  # an unchanged state must give the same bytes next time
@@ -130,6 +138,18 @@ class Codec:
         except Exception:
             return False
         return True
+
+    def _holds_other_data(self, value: Any) -> bool:
+        """Return whether this is a container with more in it than objects that cannot be saved, such as threads."""
+        if not isinstance(value, (dict, list, set, deque)):
+            return False
+        for item in [*value.values()] if isinstance(value, dict) else [*value]:
+            dump = Dump(self._rules, reduce_without_value, is_state=True)
+            with suppress(Exception):
+                _split(dump, item)
+            if dump.culprit is not item:
+                return True
+        return False
 
     def _dump_aside(self, value: Any) -> tuple[SplittingSink, Losses]:
         return _split(Dump(self._rules, reduce_without_value, is_state=True), value)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import threading
 from types import SimpleNamespace
 
 import pytest
@@ -32,12 +33,20 @@ def test_progress_bar_gets_the_standard_error_of_the_new_process(fake, monkeypat
     assert restarted.groups[1]["bar"].output is sys.stderr
 
 
-def test_error_says_which_attributes_its_decorator_would_reset(fake, tmp_path):
-    with (
-        open(tmp_path / "log", "w") as file,
-        pytest.raises(rayraft.BadCall, match=r"reset all of self.bar, self.groups"),
-    ):
+def test_error_offers_no_decorator_that_would_drop_the_data_around_a_file(fake, tmp_path):
+    with open(tmp_path / "log", "w") as file, pytest.raises(rayraft.BadCall, match=r"rest of self\.groups") as caught:
         fake.start(Groups, file)
+    assert "@rayraft.durable" not in str(caught.value)
+
+
+def test_error_offers_a_decorator_for_a_list_of_threads(fake):
+    @rayraft.durable(store="actors")
+    class Pool:
+        def __init__(self):
+            self.threads = [threading.Thread(), threading.Thread()]
+
+    with pytest.raises(rayraft.BadCall, match=r'(?s)may reset all of self\.threads.*transient=\["threads"\]'):
+        fake.start(Pool)
 
 
 def test_slow_saves_are_reported_once_with_the_remedies(fake, monkeypatch, caplog):
