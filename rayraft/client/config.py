@@ -10,6 +10,7 @@ from rayraft.errors import BadConfiguration
 from rayraft.util.parameters import POSITIVE, Duration, fields_to_seconds
 
 DEFAULT_MAX_CALL_BYTES = 257 << 20  # 256 MiB of data, and room for its encoding
+MAX_REQUEST_BYTES = 1000 << 20  # for a batch, and for a call under any settings; fits in one frame of a link
 _DURATION_FIELDS = ("attempt_timeout", "hedge_after", "backoff", "max_backoff", "session_ttl", "linger")
 
 
@@ -35,7 +36,7 @@ class ClientConfig:
     # Limits on a client's pending calls. Beyond them, callers block, and raise Overloaded after their timeout.
     max_open_bytes: int = 64 << 20
     max_open_calls: int = 200_000
-    max_call_bytes: int = DEFAULT_MAX_CALL_BYTES  # the calls in a batch are exempt
+    max_call_bytes: int = DEFAULT_MAX_CALL_BYTES  # also for each command of a batch
     # A request is retried after this long without a reply.
     attempt_timeout: float = 5.0
     # The retry delay for a query that any node can serve. It doubles with each attempt.

@@ -12,12 +12,12 @@
 from __future__ import annotations
 
 import itertools
-import logging
 import sys
 import time
 from asyncio import _get_running_loop as running_loop
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import cached_property
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol, cast
@@ -37,6 +37,7 @@ from rayraft.client.process.provider import DEFAULT_TIMEOUT_S as DEFAULT_TIMEOUT
 from rayraft.client.process.provider import ClientProvider as ClientProvider
 from rayraft.client.reads import LINEARIZABLE, Reads
 from rayraft.client.redirect import HandleSettings, reject_call, splittable
+from rayraft.client.requests.backlog import check_batch_size, check_call_size
 from rayraft.client.results import Packet, Result
 from rayraft.client.trace import CommandTrace, Trace, TraceCallback, trace_callback
 from rayraft.errors import BadCall, BadConfiguration
@@ -53,7 +54,6 @@ if TYPE_CHECKING:
 
     from rayraft.machine import typed
 
-log = logging.getLogger("rayraft")
 
 
 class Group(Protocol):
@@ -232,16 +232,20 @@ class Handle:
         sharded = client.redirect.handle(client, settings)
         return sharded._handle_for_topic(topic, exact=exact, again=True)
 
-    def batch(self) -> Batch:
-        """Return a `Batch`, which collects commands in a ``with`` block and sends them together on exit."""
+    def batch(self, *, return_exceptions: bool = False) -> Batch:
+        """Return a `Batch`, which collects commands in a ``with`` block and sends them together on exit.
+
+        The block raises the first exception of its commands. With ``return_exceptions=True``, it raises none of them,
+        and `Batch.results` has each exception in place of a return value.
+        """
         workflow = caller_interceptor()
         if workflow:
-            return workflow.batch(self)  # type: ignore[no-any-return]
+            return workflow.batch(self, return_exceptions)  # type: ignore[no-any-return]
         settings = self._arguments()
         sharded = settings.redirected()
         if sharded is not None:
-            return sharded.batch()
-        return Batch(settings)
+            return sharded.batch(return_exceptions=return_exceptions)
+        return Batch(settings, return_exceptions)
 
     def close(self) -> None:
         """Disconnect from the group, which keeps running. Pending and later calls raise ClientClosed.
@@ -752,6 +756,40 @@ def start_waiting_call(locate: Callable[..., Method], args: tuple[Any, ...], kwa
             return result
 
 
+@dataclass(slots=True)
+class BatchBlock:
+    """The ``with`` block of a batch. Only its end sends commands, so a batch takes none outside it."""
+
+    is_open: bool = False
+    has_commands: bool = False
+
+    def open(self) -> None:
+        if self.has_commands:
+            raise BadCall("a batch serves one with block: start another with `with handle.batch() as batch:`")
+        self.is_open = True
+
+    def admit_command(self) -> None:
+        """Raise BadCall if nothing would send a command that is added now."""
+        if self.is_open:
+            self.has_commands = True
+        elif self.has_commands:
+            raise BadCall("this batch was already sent or given up: start another with `with handle.batch() as batch:`")
+        else:
+            raise BadCall("a batch takes commands only inside its with block: write `with handle.batch() as batch:`")
+
+
+def values_or_exceptions(results: Iterable[Result]) -> list[Any]:
+    """Return the value of each completed call, or else its exception."""
+    outcomes = []
+    for result in results:
+        result._packet.check_sent()
+        try:
+            outcomes.append(result.result())
+        except Exception as error:
+            outcomes.append(error)
+    return outcomes
+
+
 class Batch:
     """Commands collected in a ``with`` block and sent together on exit, as one request.
 
@@ -763,11 +801,15 @@ class Batch:
     ```
 
     Exiting the block waits for the reply, and raises CommandTimeout, Overloaded or ClientClosed just as a single call
-    does. If the block raises an exception, nothing is sent. Each command returns a `Result` whose value is available
-    after the block. ``len(batch)`` is the number of commands.
+    does. If commands have raised, it raises the first exception, and the other commands are still applied. If the block
+    itself raises an exception, nothing is sent. Each command returns a `Result` whose value is available after the
+    block. ``len(batch)`` is the number of commands.
+
+    Adding a command raises BadCall outside the block, or if the command or the whole batch is too large.
     """
 
-    def __init__(self, settings: HandleSettings) -> None:
+    def __init__(self, settings: HandleSettings, return_exceptions: bool = False) -> None:
+        self._return_exceptions = return_exceptions
         self._settings = settings
         self._access = settings.access
         self._group = settings.group
@@ -775,7 +817,7 @@ class Batch:
         self._fence = settings.fence
         self._key = settings.key
         self._positions = itertools.count()  # for the keys of the commands; the parts of a sharded batch share it
-        self._was_entered = False
+        self._block = BatchBlock()
         self._packet = Packet()
         self._packet.collecting = True
         self._packet.whole = not settings.chunked  # if so, it is never split among shards
@@ -783,20 +825,21 @@ class Batch:
 
     def __enter__(self) -> Batch:
         """Start collecting commands and return the batch."""
-        self._was_entered = True
-        self._packet.collecting = True
+        self._block.open()
         return self
-
-    def __del__(self) -> None:
-        if len(self) and not self._was_entered:
-            log.warning("a batch of %d commands was not sent: write `with handle.batch() as batch:`", len(self))
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Send the commands and wait for the reply, unless the block raised an exception."""
+        self._block.is_open = False
         if error is not None:
             return
+        self._send_and_wait()
+        if len(self) and (self._packet.error is not None or not self._return_exceptions):
+            self._packet.outcomes()  # raises the first exception
+
+    def _send_and_wait(self) -> None:
         self._packet.collecting = False
         if not len(self):
             return
@@ -808,22 +851,12 @@ class Batch:
                 raise
             client.redirect.send_batch(client, self._settings, self._packet)
         self._wait()
-        if self._packet.error is not None:
-            # Raise here if sharding caused the failure. Code for an unsharded group may never read ``results``.
-            client = self._access.with_durability(QUORUM).current_client
-            if client is not None and client.redirect is not None and client.has_lost_keys:
-                self._raise_if_split()
 
     def _wait(self) -> None:
         """Wait for the reply, or raise CommandTimeout."""
         arrived = self._packet.wait(self._timeout_s)
         if not arrived:
             self._packet.time_out(range(len(self)), self._timeout_s)
-
-    def _raise_if_split(self) -> None:
-        """Raise BadCall if the batch had no effect because a reshard has separated its keys."""
-        if isinstance(self._packet.error, BadCall):
-            self._packet.outcomes()  # raises the packet's error
 
     def __getattr__(self, name: str) -> Callable[..., typed.Result]:
         """Return a function that adds a call of the command ``name`` to the batch."""
@@ -834,7 +867,9 @@ class Batch:
         if is_waiting(self._group, name):
             raise BadCall(f"{name} has a guard (when=), but a batch cannot wait: call it on the handle instead")
 
-        # The functions below do not refer to ``self``, because a reference cycle would delay `__del__`.
+        # The functions below do not refer to ``self``, because a reference cycle would keep the commands in memory.
+        block = self._block
+        config = self._access.config
         packet = self._packet
         timeout_s = self._timeout_s
         owner = self._access.owner
@@ -851,11 +886,13 @@ class Batch:
                 return _call_encoder(fence, command_key)(*call)
 
         def add(*args: Any, **kwargs: Any) -> Result:
-            if packet.sealed:
-                raise BadCall("this batch was already sent: start another with `with handle.batch() as batch:`")
+            block.admit_command()
             if kwargs:
                 kwargs = _resolve_owned_argument(kwargs)
-            return packet.add(encode(name, args, kwargs, sealed), timeout_s, owner)
+            call = encode(name, args, kwargs, sealed)
+            check_call_size(len(call), config)
+            check_batch_size(packet, len(call))
+            return packet.add(call, timeout_s, owner)
 
         self.__dict__[name] = add  # cached, so later lookups skip `__getattr__`
         return add
@@ -868,12 +905,14 @@ class Batch:
     def results(self) -> list[Any]:
         """The commands' return values, in order.
 
-        Raises the first exception that a command raised, BadCall if the block has not exited yet, and the same
-        exceptions as `Result.result` if there is no reply.
+        Raises the first exception that a command raised, unless the batch has ``return_exceptions=True``. Raises
+        BadCall if the block has not exited yet, and the same exceptions as `Result.result` if there is no reply.
         """
         if not len(self):
             return []
         if not self._packet.sealed and not self._packet.aborted:
             raise BadCall("a batch is sent when its with block ends: read the results after it")
         self._wait()
+        if self._return_exceptions and self._packet.error is None:
+            return values_or_exceptions(Result(self._packet, position, 0.0) for position in range(len(self)))
         return self._packet.outcomes()

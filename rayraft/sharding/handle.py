@@ -18,6 +18,7 @@ from typing import Any
 from rayraft.client.config import ClientConfig
 from rayraft.client.handle import (
     Batch,
+    BatchBlock,
     ClientProvider,
     Handle,
     Method,
@@ -31,11 +32,13 @@ from rayraft.client.handle import (
     provider_of,
     start_waiting_call,
     timeout_of,
+    values_or_exceptions,
 )
 from rayraft.client.hints import reject_await
 from rayraft.client.idempotency import IdempotencyKey, check_not_chunked
 from rayraft.client.interception import caller_interceptor, workflow_scope
 from rayraft.client.redirect import SplittableCall
+from rayraft.client.requests.backlog import check_batch_size
 from rayraft.client.results import Packet, Result, is_retrieved, unlogged
 from rayraft.errors import BadCall, CommandFailed, CommandTimeout
 from rayraft.machine.calls import encode_call
@@ -173,11 +176,11 @@ class ShardedHandle(Handle):
         settings = (*self._settings, options) if options else self._settings
         return ShardedHandle((), self._sharded_object, chunked, self._router, settings)
 
-    def batch(self) -> ShardedBatch:  # type: ignore[override]
+    def batch(self, *, return_exceptions: bool = False) -> ShardedBatch:  # type: ignore[override]
         """Return a `Batch`. All its keys must be in one shard, unless the handle has ``chunked=True``."""
         if workflow := caller_interceptor():
-            return workflow.batch(self)  # type: ignore[no-any-return]
-        return ShardedBatch(self)
+            return workflow.batch(self, return_exceptions)  # type: ignore[no-any-return]
+        return ShardedBatch(self, return_exceptions)
 
     def close(self) -> None:
         self._router.close()
@@ -553,7 +556,9 @@ class AllShardsResult(MergedResult):
 class ShardedBatch:
     """Commands for one shard, or several with ``chunked``, that are sent when a ``with`` block exits."""
 
-    def __init__(self, handle: ShardedHandle) -> None:
+    def __init__(self, handle: ShardedHandle, return_exceptions: bool) -> None:
+        self._return_exceptions = return_exceptions
+        self._block = BatchBlock()
         self._handle = handle
         self._routing = handle._router.routing
         self._batches: dict[int, Batch] = {}  # by shard
@@ -562,14 +567,22 @@ class ShardedBatch:
         self._positions = itertools.count()
 
     def __enter__(self) -> ShardedBatch:
+        self._block.open()
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Send the commands and wait for all replies, unless the block raised an exception."""
+        self._block.is_open = False
         if error is not None:
             return
+        self._send_and_wait()
+        has_failed_part = any(batch._packet.error is not None for batch in self._batches.values())
+        if has_failed_part or not self._return_exceptions:
+            self._values()  # raises the first exception
+
+    def _send_and_wait(self) -> None:
         if len(self._batches) > 1 and not self._handle._chunked:
             if self._unrouted or self._handle._router.is_outdated(self._routing):
                 self._send_as_one()
@@ -582,7 +595,7 @@ class ShardedBatch:
             try:
                 if number in self._unrouted:
                     raise Elsewhere
-                batch.__exit__(kind, error, trace)
+                batch._send_and_wait()
             except Elsewhere:
                 self._reroute(batch)
 
@@ -600,10 +613,11 @@ class ShardedBatch:
         batch = self._handle._shard_handle(self._routing, 0).batch().__enter__()
         self._batches, packet = {0: batch}, batch._packet
         for position, result in enumerate(self._calls):
-            packet.add(result._packet.calls[result._position], timeout_of(self._handle), provider_of(batch).owner)
+            call = result._packet.calls[result._position]
+            check_batch_size(packet, len(call))
+            packet.add(call, timeout_of(self._handle), provider_of(batch).owner)
             result._packet, result._position = packet, position
         self._reroute(batch)
-        batch._raise_if_split()
 
     def _reroute(self, batch: Batch) -> None:
         batch._packet.collecting = False
@@ -617,6 +631,7 @@ class ShardedBatch:
         route = handle._sharded_object.routes.get(name)
 
         def add(*args: Any, **kwargs: Any) -> Result:
+            self._block.admit_command()
             shards = route.shards(args, kwargs, routing.shard_by_slot) if route is not None else {0}
             if len(shards) > 1:
                 raise BadCall(
@@ -640,6 +655,11 @@ class ShardedBatch:
     @property
     def results(self) -> list[Any]:
         """The commands' return values, in order."""
+        if self._return_exceptions:
+            return values_or_exceptions(self._calls)
+        return self._values()
+
+    def _values(self) -> list[Any]:
         for batch in self._batches.values():
             batch._packet.mark_retrieved()
         return [result.result() for result in self._calls]

@@ -149,7 +149,7 @@ def test_an_empty_batch_sends_nothing(handle: Handle, store: Store) -> None:
 
 
 def test_one_failing_command_of_a_batch_does_not_stop_the_others(handle: Handle) -> None:
-    with handle.batch() as batch:
+    with pytest.raises(TypeError), handle.batch() as batch:
         batch.put("a", "text")
         failing = batch.increment("a")
         after = batch.put("b", 2)
@@ -226,7 +226,7 @@ def test_batch_that_times_out_after_being_sent_may_still_be_applied(store: Store
 
     store.endpoints.react = keep
     handle = Handle(access_to(Client(store.endpoints)), store)
-    batch = handle.options(timeout=0.2).batch()
+    batch = handle.options(timeout=0.2).batch().__enter__()
     batch.put("a", 1)
     with pytest.raises(CommandTimeout) as caught:
         batch.__exit__(None, None, None)

@@ -152,16 +152,6 @@ def test_negative_or_non_numeric_setting_raises_an_error_that_names_it(wrong: An
         ClientConfig(max_call_bytes=wrong)
 
 
-def test_garbage_collecting_an_unsent_batch_logs_a_warning(handle: Handle, caplog: pytest.LogCaptureFixture) -> None:
-    batch = handle.batch()
-    result = batch.put("k", 1)
-    with pytest.raises(BadCall, match="when its with block ends"):
-        result.result()
-    del batch, result
-    gc.collect()
-    assert "a batch of 1 commands was not sent: write `with handle.batch() as batch:`" in caplog.text
-
-
 def test_reading_a_result_raises_bad_call_if_an_exception_aborted_its_batch(
     handle: Handle, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -182,7 +182,7 @@ def test_batch_takes_one_place_in_the_allowance(sandbox, ledger, monkeypatch):
     assert send_batch(ledger, "a", range(5)).results == [b"x" * size for size in range(5)]
     assert len(ledger.read()) == 15
     with pytest.raises(rayraft.BadCall, match="already used for another"):
-        _ = send_batch(ledger, "a", [0, 1, 7]).results
+        send_batch(ledger, "a", [0, 1, 7])
     send_batch(ledger, "d", range(5))
     send_batch(ledger, "a", range(5))  # forgotten as a whole
     assert len(ledger.read()) == 25
@@ -192,7 +192,7 @@ def test_batch_is_not_repeated_once_its_results_are_dropped(ledger, monkeypatch)
     monkeypatch.setattr(idempotency, "MAX_OUTCOME_BYTES", 100)
     send_batch(ledger, "a", [1, 60])
     send_batch(ledger, "b", [1, 200])
-    with once(ledger, "a").batch() as batch:
+    with once(ledger, "a").batch(return_exceptions=True) as batch:
         results = [batch.pad(1), batch.pad(60)]
     for result in results:
         with pytest.raises(rayraft.CommandFailed, match="has already run"):
@@ -203,11 +203,11 @@ def test_batch_is_not_repeated_once_its_results_are_dropped(ledger, monkeypatch)
 
 @pytest.mark.parametrize("invalid", range(3))
 def test_repeated_batch_runs_only_the_commands_that_never_ran(sandbox, ledger, invalid):
-    with once(ledger).batch() as batch:
+    with once(ledger).batch(return_exceptions=True) as batch:
         for size in range(3):
             batch.pad(*[size] * (2 if size == invalid else 1))
-    with pytest.raises(TypeError, match="positional"):
-        _ = batch.results
+    assert isinstance(batch.results[invalid], TypeError)
+    assert "positional" in str(batch.results[invalid])
     sandbox.restart()
     for _ in range(2):
         assert send_batch(ledger, "key", range(4)).results == [b"x" * size for size in range(4)]

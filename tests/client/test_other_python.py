@@ -194,7 +194,7 @@ def test_result_containing_code_pickled_by_another_python_version_raises_unreada
     for call in (handle.add_function, lambda: asyncio.run(add())):
         with no_code_is_built(), pytest.raises(Unreadable, match=f"command took effect.*<lambda>.*{BOTH_VERSIONS}"):
             call()
-    with handle.batch() as batch:
+    with handle.batch(return_exceptions=True) as batch:
         _, other = batch.add_function(), batch.add(Order(Color.RED))
     assert (other.result(), handle.count()) == (Order(Color.RED), 4)
 

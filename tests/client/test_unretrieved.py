@@ -55,7 +55,7 @@ def test_dropped_error_is_logged_without_another_call(caplog: pytest.LogCaptureF
 
 
 def test_log_is_rate_limited_per_method(handle: Any, caplog: pytest.LogCaptureFixture) -> None:
-    with handle.batch() as batch:
+    with handle.batch(return_exceptions=True) as batch:
         for _ in range(100):
             batch.fail("ann")
     rayraft.wait_ready([kept := handle.fail_everywhere.remote()])
@@ -67,7 +67,7 @@ def test_log_is_rate_limited_per_method(handle: Any, caplog: pytest.LogCaptureFi
 
 
 def test_retrieved_errors_are_not_logged(handle: Any, caplog: pytest.LogCaptureFixture) -> None:
-    with handle.batch() as batch:
+    with pytest.raises(KeyError), handle.batch() as batch:
         batch.fail("ann")
         batch.fail("ann")
     results = [handle.fail.remote("ann"), handle.fail_everywhere.remote()]

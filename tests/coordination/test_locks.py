@@ -242,7 +242,7 @@ def test_write_with_a_stale_fencing_token_is_rejected(group: Solo, processes: Pr
         ledger.options(fence=new).put("day", 3)
         with pytest.raises(StaleFence, match="a holder with the newer token"):
             ledger.options(fence=old).put("day", 4)
-        with ledger.options(fence=old.fence).batch() as batch:  # type: ignore[union-attr]
+        with pytest.raises(StaleFence), ledger.options(fence=old.fence).batch() as batch:  # type: ignore[union-attr]
             batch.put("day", 5)
         with pytest.raises(StaleFence):
             batch.results  # noqa: B018

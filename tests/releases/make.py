@@ -162,7 +162,7 @@ def keyvalue_log() -> None:
     kv("increment", "count", 10)
     kv("increment", "count", by=-0.5)
     kv("increment", "text")
-    with kv.handle.batch() as batch:
+    with kv.handle.batch(return_exceptions=True) as batch:
         results = [batch.put("b1", 1), batch.increment("b1", 2), batch.increment("text"), batch.delete("b1")]
     kv.outcomes += [outcome_of(result.result) for result in results]
     kv.keep("every command of KeyValue, also with arguments that it refuses; no snapshot; the process was killed")

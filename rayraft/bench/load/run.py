@@ -417,7 +417,6 @@ class Writer:
                         put = batch.put
                         for name, value in zip(puts.key_names, puts.values, strict=True):
                             put(name, value)
-                    _ = batch.results  # raises if any put failed
             except Exception as error:
                 puts.errors_by_index = dict.fromkeys(range(count), error)
                 self._load_run.stopped |= isinstance(error, ClientClosed)

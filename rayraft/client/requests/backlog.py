@@ -5,16 +5,45 @@ from __future__ import annotations
 import threading
 import time
 
-from rayraft.client.config import ClientConfig
+from rayraft.client.config import MAX_REQUEST_BYTES, ClientConfig
+from rayraft.client.hints import call_too_large_error
 from rayraft.client.process.interrupts import SafeCondition, wait_for
 from rayraft.client.process.owner import CallOwner
 from rayraft.client.reads import Reads
 from rayraft.client.requests.lane import CallLane
 from rayraft.client.requests.node_errors import NodeErrors, copy_error
 from rayraft.client.results import Packet
-from rayraft.errors import Overloaded
+from rayraft.errors import BadCall, Overloaded
 
 MAX_LANES = 16  # query lanes; beyond this, idle ones are dropped
+FRAMING_BYTES_PER_CALL = 5  # the most that a request adds to an encoded call
+
+
+def check_call_size(size: int, config: ClientConfig) -> None:
+    """Raise BadCall if an encoded call of ``size`` bytes must not be sent."""
+    if size > MAX_REQUEST_BYTES:
+        raise BadCall(
+            f"the arguments of this call take {size} bytes, but no request can be larger than "
+            f"{MAX_REQUEST_BYTES >> 20:,} MiB, so nothing was sent. Split them across several calls"
+        )
+    if size > config.max_call_bytes:
+        raise call_too_large_error(size, config.max_call_bytes)
+
+
+def check_batch_size(packet: Packet, size: int) -> None:
+    """Raise BadCall if a batch has no room for another call of ``size`` bytes."""
+    total = packet.size + size + FRAMING_BYTES_PER_CALL * len(packet.calls)
+    if total > MAX_REQUEST_BYTES:
+        raise BadCall(
+            f"the commands of this batch take {total} bytes, but a batch is one request of at most "
+            f"{MAX_REQUEST_BYTES >> 20:,} MiB, so nothing was sent. Use several batches, or send each command with "
+            ".remote()"
+        )
+
+
+def counted_size(size: int, config: ClientConfig) -> int:
+    """Count a very large call as just under the limit, so that it and small calls do not starve each other."""
+    return min(size, config.max_open_bytes - config.max_open_bytes // 64)
 
 
 class Backlog:
@@ -64,13 +93,11 @@ class Backlog:
     def admit(self, size: int, timeout_s: float, owner: CallOwner | None = None) -> None:
         """Wait for ``size`` bytes of capacity. Raise Overloaded or ``new_call_error``."""
         config, deadline = self._config, time.monotonic() + timeout_s
-        # A very large call counts as just under the limit, so that it and small calls do not starve each other.
-        most = config.max_open_bytes - config.max_open_bytes // 64
         while (error := self.new_call_error or (owner.error if owner else None)) is None and self.calls:
             pending = self.size
             if pending > config.max_open_bytes:
-                pending = sum(min(packet.size, most) for packet in self.packets())
-            if pending + min(size, most) <= config.max_open_bytes and self.calls < config.max_open_calls:
+                pending = sum(counted_size(packet.size, config) for packet in self.packets())
+            if pending + counted_size(size, config) <= config.max_open_bytes and self.calls < config.max_open_calls:
                 break
             if not self.wait(deadline - time.monotonic()):
                 why = (

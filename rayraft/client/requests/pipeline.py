@@ -19,13 +19,13 @@ from functools import partial
 from time import monotonic
 from typing import Any
 
-from rayraft.client.config import ClientConfig
+from rayraft.client.config import MAX_REQUEST_BYTES, ClientConfig
 from rayraft.client.endpoints import Endpoints, PendingReply
-from rayraft.client.hints import call_too_large_error, is_in_finalizer, reject_in_signal_handler
+from rayraft.client.hints import is_in_finalizer, reject_in_signal_handler
 from rayraft.client.other_python import OtherPython, other_python
 from rayraft.client.process.owner import CallOwner
 from rayraft.client.reads import LINEARIZABLE, Reads
-from rayraft.client.requests.backlog import Backlog
+from rayraft.client.requests.backlog import Backlog, check_call_size
 from rayraft.client.requests.lane import CallLane, HeldQueries, SentRequest
 from rayraft.client.requests.node_errors import NodeErrors
 from rayraft.client.requests.ordering import QueryOrder, track_command, tracked_commands
@@ -154,8 +154,8 @@ class Pipeline(ABC):
         size = len(call)
         config = self.config
         backlog = self.backlog
-        if size > config.max_call_bytes:
-            raise call_too_large_error(size, config.max_call_bytes)
+        if size > config.max_call_bytes or size > MAX_REQUEST_BYTES:
+            check_call_size(size, config)
         if self.gateway is not None and self.gateway.python != THIS_PYTHON:
             self.check_calls([call])
         if self.lock._is_owned():  # type: ignore[attr-defined]

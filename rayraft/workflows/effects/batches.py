@@ -6,14 +6,16 @@ from collections.abc import Callable
 from hashlib import blake2b
 from typing import Any
 
-from rayraft.client.handle import Handle, group_of, keyed
+from rayraft.client.handle import Handle, group_of, keyed, values_or_exceptions
 from rayraft.client.interception import CallKey, ObjectCall, as_operation, intercepted
 from rayraft.client.results import Packet, Reply, Result
 from rayraft.client.waiting import wait
-from rayraft.errors import BadCall
 from rayraft.machine.calls import Raised
 from rayraft.machine.hashing.content import content_of
 from rayraft.workflows.values.call_identity import HASH_BYTES, call_hash
+
+# The history has one of these with each command's value or exception, so a replay raises only what the block raised.
+RETURNED, FAILED, FAILED_THE_BLOCK = True, False, None
 
 
 class BatchedResult(Result[Any]):
@@ -25,8 +27,10 @@ class BatchedResult(Result[Any]):
 class RecordedBatch:
     """Takes the place of a `Batch` in a workflow. A replay collects the commands, but does not send them."""
 
-    def __init__(self, handle: Handle) -> None:
-        self._handle, self._group, self._batch = handle, group_of(handle), handle.batch()
+    def __init__(self, handle: Handle, return_exceptions: bool) -> None:
+        self._handle, self._group = handle, group_of(handle)
+        self._batch = handle.batch(return_exceptions=True)
+        self._return_exceptions = return_exceptions
         self._sent: list[Result] = []
         self._delivered = Packet(collecting=True)  # completes with the recorded outcomes
         self._hash = blake2b(digest_size=HASH_BYTES)
@@ -37,6 +41,7 @@ class RecordedBatch:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        self._batch._block.is_open = False
         if error is not None or not self._sent:
             return
         name = f"{self._group.name}.batch[{self._identity.hexdigest()}]"
@@ -50,8 +55,10 @@ class RecordedBatch:
             self._delivered.fail(failure)
             raise
         self._delivered.complete(Reply(decoded=[value if ok else Raised.of(value) for ok, value in outcomes]))
+        if not self._return_exceptions and any(ok is FAILED_THE_BLOCK for ok, _ in outcomes):
+            self._delivered.outcomes()  # raises the first exception
 
-    def _send_keyed(self, key: CallKey) -> list[tuple[bool, Any]]:
+    def _send_keyed(self, key: CallKey) -> list[tuple[bool | None, Any]]:
         """Add the key to the encoded commands. It depends on all of them, so it is unknown while they are collected."""
         if keyed(self._handle, key.key) is not self._handle:
             for number, each in enumerate(self._sent):
@@ -60,14 +67,15 @@ class RecordedBatch:
                 packet.size += len(wrapped) - len(plain)
         return self._send()
 
-    def _send(self) -> list[tuple[bool, Any]]:
+    def _send(self) -> list[tuple[bool | None, Any]]:
         self._batch.__exit__(None, None, None)
-        outcomes = []
+        failed = FAILED if self._return_exceptions else FAILED_THE_BLOCK
+        outcomes: list[tuple[bool | None, Any]] = []
         for each in self._sent:
             try:
-                outcomes.append((True, each.result()))
+                outcomes.append((RETURNED, each.result()))
             except Exception as error:
-                outcomes.append((False, error))
+                outcomes.append((failed, error))
         return outcomes
 
     def __getattr__(self, name: str) -> Callable[..., Result]:
@@ -76,8 +84,6 @@ class RecordedBatch:
         collect = getattr(self._batch, name)
 
         def add(*args: Any, **kwargs: Any) -> Result:
-            if not self._delivered.collecting:
-                raise BadCall("this batch was already sent: start another with `with handle.batch() as batch:`")
             self._sent.append(sent := collect(*args, **kwargs))
             self._identity.update(f"{name},".encode())
             self._hash.update(call_hash(name, args, kwargs, convert=content_of).hash)
@@ -94,4 +100,6 @@ class RecordedBatch:
         if not self._sent:
             return []
         self._delivered.check_sent()
+        if self._return_exceptions:
+            return values_or_exceptions(Result(self._delivered, position, 0.0) for position in range(len(self)))
         return self._delivered.outcomes()

@@ -55,8 +55,8 @@ class CallRecorder:
     def send_method(self, method: Any, group: Group, args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallResult:
         return CallResult(self._scope, _method_call(method, group, args, kwargs)).send()
 
-    def batch(self, handle: Handle) -> RecordedBatch:
-        return RecordedBatch(handle)
+    def batch(self, handle: Handle, return_exceptions: bool) -> RecordedBatch:
+        return RecordedBatch(handle, return_exceptions)
 
     def acquire(
         self, request: HoldingRequest, make: Callable[[str, Any], HoldingT | None]

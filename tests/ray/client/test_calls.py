@@ -186,7 +186,7 @@ def test_exception_inside_a_batch_block_sends_no_commands(box: rayraft.Handle) -
 
 
 def test_failed_command_in_a_batch_does_not_affect_the_others(box: rayraft.Handle) -> None:
-    with box.batch() as batch:
+    with pytest.raises(rayraft.CommandFailed), box.batch() as batch:
         good, bad, after = batch.add(1), batch.raise_strange(), batch.add(2)
     assert after.result() == good.result() + 1
     with pytest.raises(rayraft.CommandFailed):
@@ -279,7 +279,7 @@ def test_unpickled_handles_share_a_client_but_close_independently(box: rayraft.H
     assert one._access.client(1.0)[0] is other._access.client(1.0)[0]
     longer_timeout, add = one.options(timeout=60), one.add
     assert longer_timeout.size() == box.size()
-    under_way, batch = one.add.remote("under way"), one.batch()
+    under_way, batch = one.add.remote("under way"), one.batch().__enter__()
     batch.add("too late")
     one.close()
     for call in (one.size, longer_timeout.size, lambda: add(1), one.batch, lambda: batch.__exit__(None, None, None)):
