@@ -27,6 +27,7 @@ from rayraft.client.client import WRONG_SHARD_MESSAGE, Client
 from rayraft.client.config import ClientConfig, check_timeout
 from rayraft.client.durability import ARCHIVE, QUORUM, check_durability
 from rayraft.client.guarded.call import WaitingCall, WaitingResult
+from rayraft.client.guarded.cancellation import raise_postponed_cancellation
 from rayraft.client.guarded.room import room_of
 from rayraft.client.hints import cannot_set_attribute_error, not_a_container_error, reject_await
 from rayraft.client.idempotency import IdempotencyKey, check_not_chunked
@@ -53,7 +54,6 @@ if TYPE_CHECKING:
     from typing_extensions import Self
 
     from rayraft.machine import typed
-
 
 
 class Group(Protocol):
@@ -740,6 +740,7 @@ def start_waiting_call(locate: Callable[..., Method], args: tuple[Any, ...], kwa
     """Call a waiting method. ``locate(args, kwargs)`` returns it for the group that currently owns the call's key."""
 
     refuse_call_to_group()
+    raise_postponed_cancellation()
 
     def locate_settings() -> HandleSettings:
         return locate(args, kwargs)._settings

@@ -149,7 +149,7 @@ def test_an_empty_batch_sends_nothing(handle: Handle, store: Store) -> None:
 
 
 def test_one_failing_command_of_a_batch_does_not_stop_the_others(handle: Handle) -> None:
-    with pytest.raises(TypeError), handle.batch() as batch:
+    with pytest.raises(TypeError), handle.batch() as batch:  # noqa: PT012
         batch.put("a", "text")
         failing = batch.increment("a")
         after = batch.put("b", 2)

@@ -67,7 +67,7 @@ def test_log_is_rate_limited_per_method(handle: Any, caplog: pytest.LogCaptureFi
 
 
 def test_retrieved_errors_are_not_logged(handle: Any, caplog: pytest.LogCaptureFixture) -> None:
-    with pytest.raises(KeyError), handle.batch() as batch:
+    with pytest.raises(KeyError), handle.batch() as batch:  # noqa: PT012
         batch.fail("ann")
         batch.fail("ann")
     results = [handle.fail.remote("ann"), handle.fail_everywhere.remote()]

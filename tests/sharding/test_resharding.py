@@ -226,7 +226,7 @@ def test_batch_whose_keys_were_split_by_a_reshard_fails_without_effect() -> None
                 batch.note(who, 0)
         assert batch.results == [1] * len(PEOPLE)
         diary.reshard(4)
-        with pytest.raises(BadCall, match="now belong to several shards"), kv.batch() as batch:
+        with pytest.raises(BadCall, match="now belong to several shards"), kv.batch() as batch:  # noqa: PT012
             for who in PEOPLE:
                 batch.note(who, 1)
         with pytest.raises(BadCall, match=r"keys of this batch now belong to several shards.*no effect"):

@@ -2,35 +2,36 @@
 
 from __future__ import annotations
 
+import asyncio
+import logging
 import time
 from collections.abc import Callable, Generator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from queue import SimpleQueue
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
+from rayraft.client.guarded.cancellation import cancellation_requests, postpone_cancellation
 from rayraft.client.reads import Reads
 from rayraft.client.results import Packet, Result
 from rayraft.client.waiting import MIN_REPLY_TIMEOUT_SECONDS
 from rayraft.errors import CommandTimeout
-from rayraft.machine.calls import without_envelopes
+from rayraft.machine.calls import Raised, unwrap_result, without_envelopes
 from rayraft.machine.wire.wait_polls import ParkedCall
 
 if TYPE_CHECKING:
     from rayraft.client.redirect import HandleSettings
 
-
-class OtherCalls(NamedTuple):
-    """How many calls of other methods a client has made so far."""
-
-    commands: int = 0
-    queries: int = 0
+log = logging.getLogger("rayraft")
+MAX_LOGGED_CHARS = 1_000
+MAX_CANCELLATION_SECONDS = 30.0  # how long a cancelled coroutine waits for a reply, whatever its handle's timeout
 
 
 class Outcome(Packet):
     """What the caller of a waiting method waits for. It is never sent, and it records what the caller did with it."""
 
     has_outlasted_wait: bool = False  # a caller gave up waiting for it, so this is not a fire-and-forget call
-    is_claimed: bool = False  # its result was read, or has gone to another call
+    is_claimed: bool = False  # its result was read
 
     def wait(self, timeout_s: float, position: int = -1) -> bool:
         has_arrived = super().wait(timeout_s, position)
@@ -42,18 +43,8 @@ class Outcome(Packet):
         super().unsubscribe(completed)
 
     def results(self) -> list[Any]:
-        with self._lock:
-            self.is_claimed = True
+        self.is_claimed = True
         return super().results()
-
-    def revoke(self, error: BaseException) -> bool:
-        """Replace the result with an error. Return False if it is too late, because the result was read."""
-        with self._lock:
-            if self.is_claimed:
-                return False
-            self.is_claimed = True
-            self.error = error
-            return True
 
 
 @dataclass(slots=True, eq=False)
@@ -68,23 +59,22 @@ class WaitingCall:
     parked: ParkedCall = field(default_factory=lambda: ParkedCall(b""))
     number: int = 0  # in its `WaitingRoom`
     attempt: Result | None = None  # set while the call is in the client's pipeline
+    on_cancel: Callable[[WaitingCall], None] = lambda call: None  # tells its room to withdraw it
     on_left: Callable[[WaitingCall], None] = lambda call: None  # tells its room that the caller has left
     has_left: bool = False
-    received: list[Any] = field(default_factory=list)  # its result, once it has one
-    others_at_start: OtherCalls = field(default_factory=OtherCalls)
-    others_at_cancel: OtherCalls | None = None
+    received: list[Any] = field(default_factory=list)  # its result, from its arrival until it is logged
     line: object = field(init=False)  # the same for equal commands, whatever their fences and idempotency keys
 
     def __post_init__(self) -> None:
         self.line = without_envelopes(self.encoded) if self.reads is None else object()
 
-    def abandon(self) -> None:
-        """End the wait, because the caller was cancelled or interrupted."""
+    def cancel(self) -> None:
+        """End the wait. An attempt that is on its way to the leader may still take effect."""
         self.deadline = 0.0
-        self.leave()
+        self.on_cancel(self)
 
     def leave(self) -> None:
-        """Record that nobody expects the result. Without `abandon`, the call keeps waiting."""
+        """Record that nobody expects the result. Without `cancel`, the call keeps waiting."""
         if not self.has_left:
             self.has_left = True
             self.on_left(self)
@@ -93,9 +83,25 @@ class WaitingCall:
     def is_cancelled(self) -> bool:
         return not self.deadline
 
-    def revoke_result(self) -> bool:
-        """Make a cancelled call fail after all, so that another can have its result. Return whether that worked."""
-        return self.outcome.revoke(self._timeout_error())
+    def log_if_unread(self) -> None:
+        """Log the result of a command whose caller has left, at most once. Any thread may call this."""
+        try:
+            result = self.received.pop()
+        except IndexError:
+            return
+        is_fire_and_forget = result is None and not self.is_cancelled
+        if self.outcome.is_claimed or is_fire_and_forget:
+            return
+        why = (
+            "A command that is on its way to the leader cannot be recalled"
+            if self.is_cancelled
+            else "A call keeps waiting after a timeout of result(), get() or wait_ready(), so wait for it again"
+        )
+        log.warning(
+            f"{self.name}() ran after its caller had stopped waiting, so nobody received its outcome: "
+            f"{_describe(result)}. {why}. To give up without an effect, call "
+            f"handle.options(timeout=...).{self.name}(), and catch CommandTimeout"
+        )
 
     def reason_to_stop(self) -> BaseException | None:
         """Return the error to fail with if the call must not be sent again."""
@@ -115,7 +121,10 @@ class WaitingCall:
 
 
 class WaitingResult(Result):
-    """The `Result` of a waiting call. Cancelling a coroutine that awaits it ends the wait."""
+    """The `Result` of a waiting call. Cancelling a coroutine that awaits it ends the wait.
+
+    If the command runs all the same, the coroutine gets its result, and is cancelled at its next ``await``.
+    """
 
     __slots__ = ("_call",)
 
@@ -130,7 +139,8 @@ class WaitingResult(Result):
     def _abandon(self) -> None:
         """End the wait, unless the caller has its outcome or another caller still waits for it."""
         if not self._call.outcome.is_claimed and not self._packet.waiter_count:
-            self._call.abandon()
+            self._call.cancel()
+            self._call.leave()
 
     def _block(self) -> Any:
         """Wait for a caller who never sees this object, and so cannot wait again after Ctrl-C."""
@@ -140,11 +150,53 @@ class WaitingResult(Result):
             self._abandon()
 
     def __await__(self) -> Generator[Any, None, Any]:
+        task = asyncio.current_task()
+        earlier_requests = cancellation_requests(task)
         try:
             return (yield from super().__await__())
-        finally:  # the result may have arrived between the cancellation and this line
+        except asyncio.CancelledError:
+            if task is None or not (yield from self._runs_despite_cancellation()):
+                raise
+        except BaseException:  # a timeout, or the coroutine was closed
             self._abandon()
+            raise
+        postpone_cancellation(task, earlier_requests)
+        return self.result()
+
+    def _runs_despite_cancellation(self) -> Generator[Any, None, bool]:
+        """Withdraw the command, and return whether it has a result that only this caller can receive."""
+        call, outcome = self._call, self._call.outcome
+        if outcome.is_claimed or outcome.waiter_count:
+            return False
+        call.cancel()
+        if call.reads is not None:
+            return False
+        # The room ends a parked call at once, so this takes at most one round trip while the group has a leader.
+        deadline = time.monotonic() + min(self._call_timeout_s, MAX_CANCELLATION_SECONDS)
+        while not outcome.done:
+            arrived: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+            awaiters = outcome.add_awaiters(arrived, self._position, deadline)
+            try:
+                with suppress(asyncio.CancelledError):  # some libraries repeat a cancellation until the task ends
+                    yield from arrived
+                    break
+            finally:
+                awaiters.discard(arrived)
+            if time.monotonic() >= deadline:
+                break
+        if not outcome.done:
+            self._abandon()
+            return False
+        return outcome.error is None
 
     def __del__(self) -> None:
         if self._call.outcome.has_outlasted_wait and not self._call.outcome.is_claimed:
             self._call.leave()
+
+
+def _describe(result: Any) -> str:
+    """Return the text of a result or an exception. Unpickling and ``repr`` run the user's code, which may fail."""
+    with suppress(Exception):
+        value = result.error() if type(result) is Raised else unwrap_result(result)
+        return repr(value)[:MAX_LOGGED_CHARS]
+    return "a value that this process cannot display"

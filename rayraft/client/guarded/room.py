@@ -8,6 +8,7 @@ import queue
 import secrets
 import threading
 import time
+from asyncio import _get_running_loop as running_loop
 from collections import Counter, deque
 from collections.abc import Callable
 from contextlib import suppress
@@ -15,21 +16,23 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from rayraft.client.guarded.call import OtherCalls, WaitingCall
-from rayraft.client.guarded.leftovers import Leftovers
+from rayraft.client.guarded.call import WaitingCall
+from rayraft.client.process.interrupts import SafeCondition, wait_for
 from rayraft.client.reads import LINEARIZABLE, Reads
+from rayraft.client.requests.backlog import check_call_size, counted_size
 from rayraft.client.results import Packet, Reply, unlogged
 from rayraft.client.trace import CommandTrace
 from rayraft.errors import ClientClosed, Overloaded
 from rayraft.machine.api.guards import is_not_ready
 from rayraft.machine.sharding.shard import Elsewhere
 from rayraft.machine.wire.requests import pack_calls
-from rayraft.machine.wire.wait_polls import Roster, WaitPoll, Wakeups
+from rayraft.machine.wire.wait_polls import MAX_WAITING_BYTES, Roster, WaitPoll, Wakeups
 
 if TYPE_CHECKING:
     from rayraft.client.client import Client
 
 LINGER_SECONDS = 1.0  # how long the thread outlives the last call
+MAX_LOOP_BLOCK_SECONDS = 5.0  # a blocked event loop may hold up the very consumer that would make room
 
 
 @dataclass(slots=True)
@@ -40,11 +43,10 @@ class EqualCalls:
     refused: dict[WaitingCall, None] = field(default_factory=dict)  # that attempt was not ready
     unsent: dict[WaitingCall, None] = field(default_factory=dict)  # an attempt could overtake the others
     calls: dict[WaitingCall, None] = field(default_factory=dict)  # all of them, including those on the roster
-    cancelled: set[WaitingCall] = field(default_factory=set)  # in flight, so a later call may get their results
 
     def lets_new_call_try(self, call: WaitingCall) -> bool:
-        """Return whether a new call may be sent at once, because it cannot overtake or replace another."""
-        if self.cancelled or len(self.calls) != len(self.trying):
+        """Return whether a new call may be sent at once, because it cannot overtake another."""
+        if len(self.calls) != len(self.trying):
             return False
         return not self.trying or self.trying[0].encoded == call.encoded
 
@@ -56,8 +58,8 @@ class WaitingRoom:
     2. Equal commands join the roster in order, once none of them is on its first attempt. Only identical ones make
        that attempt together. These are interchangeable, so a result goes to the oldest.
     3. The client never takes ``_lock``, so this may call the client while holding it.
-    4. The result of a command whose caller has left goes to `Leftovers`. While a cancelled command is in flight, no
-       later equal one is sent, so that a caller who repeats the call gets its results in order.
+    4. The calls of each method stay within `ClientConfig.max_open_bytes`. They share that limit with no other calls,
+       which may be the ones that make their guard true.
     """
 
     def __init__(self, client: Client) -> None:
@@ -72,27 +74,21 @@ class WaitingRoom:
         self._moving: list[WaitingCall] = []  # on their way to the room of another shard's client
         self._roster = Roster(secrets.randbits(63))
         self._cancel_poll: Callable[[], None] = lambda: None
-        self._left: deque[WaitingCall] = deque()  # whose callers have left; finalizers add to it without the lock
-        self._leftovers = Leftovers()
-        self._commands_by_method = Counter[str]()  # the calls that have entered
-        self._sent_commands = 0  # their attempts
+        self._left: deque[WaitingCall] = deque()  # served after their callers left; finalizers add to it
+        self._bytes_by_method = Counter[str]()
+        self._has_room = SafeCondition(self._lock)  # notified when a call leaves
 
     # --- called by other threads --------------------------------------------------------------------------------------
 
     def enter(self, call: WaitingCall, *, is_new: bool = True) -> None:
         """Take charge of a call. For a new one, raise the same as `Client.send`."""
         with self._lock:
+            if is_new:
+                self._admit(call)
+            call.on_cancel = self._notify
             call.on_left = self._on_left
-            call.others_at_start = self._count_other_calls(call)
             call.outcome.node_errors = self._client.node_errors
-            if call.reads is None:
-                self._commands_by_method[call.name] += 1
-            self._review_left_calls()
-            if self._serve_from_leftovers(call):
-                return
             line = self._lines.get(call.line) or EqualCalls()
-            if is_new and len(self._calls) >= self._client.config.max_open_calls:
-                raise Overloaded(f"{len(self._calls)} calls are waiting: make fewer, or raise max_open_calls")
             if self._thread is None:
                 thread = threading.Thread(target=self._run, name="rayraft-waiting", daemon=True)
                 thread.start()
@@ -106,6 +102,7 @@ class WaitingRoom:
             call.number = next(self._numbers)
             self._calls[call.number] = call
             self._lines[call.line] = line
+            self._bytes_by_method[call.name] += self._size_of(call)
             if len(self._deadlines) > 4 * len(self._calls):
                 self._deadlines = sorted(each for each in self._deadlines if each[1] in self._calls)
             heapq.heappush(self._deadlines, (call.deadline, call.number))
@@ -115,39 +112,48 @@ class WaitingRoom:
             if call.attempt is None or call.settings.timeout_s < LINGER_SECONDS:
                 self._notify(call)
 
+    def _size_of(self, call: WaitingCall) -> int:
+        return counted_size(len(call.encoded), self._client.config)
+
+    def _admit(self, call: WaitingCall) -> None:
+        """Wait until a new call is within the limits, or raise. Hold the lock."""
+        config = self._client.config
+        check_call_size(len(call.encoded), config)
+        deadline = call.deadline
+        if running_loop() is not None:
+            deadline = min(deadline, time.monotonic() + MAX_LOOP_BLOCK_SECONDS)
+        while (size := self._bytes_by_method[call.name]) + self._size_of(call) > config.max_open_bytes:
+            if not wait_for(self._has_room.wait, deadline - time.monotonic()) or time.monotonic() >= deadline:
+                raise Overloaded(
+                    f"calls of {call.name}() with {size} bytes are waiting for their guard (when=), and the limit is "
+                    f"{config.max_open_bytes}, so this call was not sent: wait for earlier results before you send "
+                    "more, or raise ClientConfig.max_open_bytes"
+                )
+            call.settings.client()  # raises if the handle was closed meanwhile
+        if len(self._calls) >= config.max_open_calls:
+            raise Overloaded(f"{len(self._calls)} calls are waiting: make fewer, or raise max_open_calls")
+
     def _notify(self, call: WaitingCall) -> None:
         self._events.put(partial(self._review, call))
 
     def _on_left(self, call: WaitingCall) -> None:
         """Take no lock here, because the garbage collector may be the caller."""
-        if call.reads is not None and not call.is_cancelled:
-            return
-        if call.is_cancelled:
-            call.others_at_cancel = self._count_other_calls(call)
-        self._left.append(call)
-        self._events.put(self._review_left_calls)
-        if self._thread is None and self._client.process.is_current:
-            self.log_leftovers()
-
-    def _count_other_calls(self, call: WaitingCall) -> OtherCalls:
-        """Count a waiting command when it enters, and not for each attempt."""
-        waiting = sum([*self._commands_by_method.values()]) - self._commands_by_method[call.name]
-        commands = self._client.backlog.command_count - self._sent_commands + waiting
-        return OtherCalls(commands, self._client.backlog.query_count)
+        if call.reads is None and call.received:
+            self._left.append(call)
+            self._events.put(lambda: None)
+            if self._thread is None and self._client.process.is_current:
+                self.log_leftovers()
 
     def log_leftovers(self) -> None:
-        """Log the results that nobody has received, because no equal call is going to follow."""
-        for call in self._left.copy():
-            if call.received:
-                with suppress(ValueError):  # another thread has taken it
-                    self._left.remove(call)
-                    self._leftovers.add(call, call.received[0])
-        self._leftovers.drop_all()
+        """Log the results that nobody has received. This runs the user's code, so do not hold the lock."""
+        while self._left:
+            with suppress(IndexError):  # another thread has taken it
+                self._left.popleft().log_if_unread()
 
     def review_calls(self) -> None:
         """Fail the calls of handles that were closed, and let the thread of a closed client exit."""
         if self._thread is not None:
-            self._events.put(lambda: None)
+            self._events.put(self._has_room.notify_all)
         for call in self.calls():
             self._notify(call)
 
@@ -166,10 +172,10 @@ class WaitingRoom:
             while self._moving:
                 self._move(self._moving[0])
                 del self._moving[0]
-            self._leftovers.expire()
+            self.log_leftovers()
             with self._lock:
                 is_needed = self._calls or self._roster.poll is not None
-                if not is_needed and (self._client.closed or (is_idle and not self._leftovers)):
+                if not is_needed and (self._client.closed or is_idle):
                     self._thread = None
                     break
                 left = self._deadlines[0][0] - time.monotonic() if self._deadlines else LINGER_SECONDS
@@ -201,51 +207,15 @@ class WaitingRoom:
             tracing.record_encoded()
         sent = self._client.send(call.encoded, settings.timeout_s, reads, settings.access.owner, tracing=tracing)
         call.attempt = unlogged(sent)
-        if reads is None:
-            self._sent_commands += 1
         if sent._packet not in self._attempts:
             sent._packet.subscribe(self._events)
         self._attempts.setdefault(sent._packet, []).append(call)
 
-    def _review_left_calls(self) -> None:
-        while self._left:
-            try:
-                call = self._left.popleft()
-            except IndexError:  # `log_leftovers` has taken it
-                return
-            if call.received:
-                self._leftovers.add(call, call.received[0])
-                self._offer_leftovers(call.line)
-            elif self._calls.get(call.number) is call:
-                if call.is_cancelled and call.attempt is not None:
-                    self._lines[call.line].cancelled.add(call)
-                self._review(call)
-
-    def _offer_leftovers(self, key: object) -> None:
-        """Serve the oldest equal call that can do without the reply to an attempt of its own."""
-        line = self._lines.get(key)
-        for call in line.calls if line is not None else ():
-            if call.attempt is None and self._serve_from_leftovers(call):
-                self._leave(call)
-                return
-
-    def _serve_from_leftovers(self, call: WaitingCall) -> bool:
-        if not self._leftovers or call.has_left or self._reason_to_stop(call) is not None:
-            return False
-        leftover = self._leftovers.take_for(call)
-        if leftover is None:
-            return False
-        self._complete(call, leftover.result)
-        return True
-
     def _complete(self, call: WaitingCall, result: Any) -> None:
         call.received.append(result)  # first, so that a caller who leaves from now on is noticed
-        is_left_over = call.has_left
-        if is_left_over:
-            self._leftovers.add(call, result)
+        if call.has_left:
+            self._on_left(call)
         call.outcome.complete(Reply(decoded=[result]))
-        if is_left_over:
-            self._offer_leftovers(call.line)
 
     def _review(self, call: WaitingCall) -> None:
         """Act on a call's reply, deadline or cancellation."""
@@ -272,7 +242,7 @@ class WaitingRoom:
     def _advance(self, line: EqualCalls) -> None:
         while line.trying and (attempt := line.trying[0].attempt) is not None and attempt.done():
             self._settle(line.trying.popleft(), line)
-        if not line.trying and not line.cancelled:
+        if not line.trying:
             other_python = self._client.other_python
             for call in [*line.refused, *line.unsent]:
                 packet = pack_calls([call.encoded])
@@ -299,8 +269,6 @@ class WaitingRoom:
         line.refused[call] = None
         if (reason := self._reason_to_stop(call)) is not None:
             self._end(call, reason)
-        elif self._serve_from_leftovers(call):
-            self._leave(call)
 
     def _leave(self, call: WaitingCall) -> None:
         line = self._lines[call.line]
@@ -308,12 +276,13 @@ class WaitingRoom:
             line.trying.remove(call)
         line.refused.pop(call, None)
         line.unsent.pop(call, None)
-        line.cancelled.discard(call)
         del line.calls[call]
         if not line.calls:
             del self._lines[call.line]
         del self._calls[call.number]
         self._roster.remove(call.number)
+        self._bytes_by_method[call.name] -= self._size_of(call)
+        self._has_room.notify_all()
 
     def _end(self, call: WaitingCall, error: BaseException) -> None:
         self._leave(call)
@@ -348,6 +317,8 @@ class WaitingRoom:
         if isinstance(response, BaseException):
             self._end_parked_calls(response)
             return
+        if poll is self._roster.poll:
+            self._end_refused_calls(response.refused)
         for call in [self._calls[number] for number in self._roster.on_response(poll, response)]:
             if call.attempt is not None:
                 continue
@@ -356,6 +327,16 @@ class WaitingRoom:
                     raise error
                 self._send(call, call.reads and LINEARIZABLE)  # another node may not have the leader's state yet
             except Exception as error:
+                self._end(call, error)
+
+    def _end_refused_calls(self, numbers: list[int]) -> None:
+        for call in filter(None, map(self._calls.get, numbers)):
+            if call.attempt is None:
+                error = Overloaded(
+                    f"the leader holds {MAX_WAITING_BYTES >> 20} MiB of calls that wait for their guards (when=), "
+                    f"which is its limit, so {call.name}() had no effect: repeat it later, or let fewer large calls "
+                    "wait at once"
+                )
                 self._end(call, error)
 
     def _end_parked_calls(self, error: BaseException) -> None:
@@ -373,8 +354,7 @@ class WaitingRoom:
                 assert len({call.encoded for call in [*line.trying, *line.refused]}) <= 1, "2: they are identical"
                 unlisted = len(line.trying) + len(line.refused) + len(line.unsent)
                 assert not line.trying or len(line.calls) == unlisted, "2: none is on the roster yet"
-                assert all(call.attempt is not None for call in line.cancelled), "4: they are in flight"
-            self._leftovers.check_invariants()
+            assert self._bytes_by_method.total() == sum(map(self._size_of, self._calls.values())), "4: the byte count"
 
 
 def room_of(call: WaitingCall) -> WaitingRoom:

@@ -58,7 +58,6 @@ class Backlog:
         self.commands = CallLane(node_errors)
         self.queries: dict[Reads, CallLane] = {}
         self.calls = self.size = 0  # the size is in bytes
-        self.command_count = self.query_count = 0  # the calls so far; `Leftovers` asks what came between two calls
         self.new_call_error: BaseException | None = None  # why new calls are rejected
         self.changed = SafeCondition(lock)  # notified when calls complete, are rerouted or start to be rejected
         self.blocked_callers = 0  # callers waiting for capacity

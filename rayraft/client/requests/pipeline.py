@@ -181,12 +181,10 @@ class Pipeline(ABC):
                 packet = lane.current_packet
                 coalescer = lane.coalescer
                 if reads is None:
-                    backlog.command_count += 1
                     if not waits:  # the caller's later queries must see this command
                         own_scope = self.query_order.scopes[0]
                         track_command(packet, own_scope, timeout_s)
                 else:
-                    backlog.query_count += 1
                     # A quick check for pending commands: the caller's own, or those rerouted from other shards.
                     if tracked_commands() or self.query_order.rerouted_commands:
                         commands = self.query_order.commands_before(reads)
@@ -255,7 +253,6 @@ class Pipeline(ABC):
                 self.thread.start()
             if self.backlog.commands.coalescer.expected_callers:  # a batch counts as one caller's next call
                 self.backlog.commands.coalescer.count_call()
-            self.backlog.command_count += 1
             self._send_packet(self.backlog.commands, packet, awaited=packet)
 
     def _send_packet(self, lane: CallLane, packet: Packet, awaited: Packet | None = None) -> None:
@@ -383,7 +380,6 @@ class Pipeline(ABC):
             send = self.endpoints.submit
             data = encode_request(session.id, number, last_answered, packet.calls)
             sent = SentRequest(number, [packet], data, first_sent_at, now)
-            backlog.command_count += 1
         else:
             if not lane.direct_prefix or tracked_commands():
                 return None  # its read mode has no direct form, or it may have to wait for the caller's commands
@@ -392,7 +388,6 @@ class Pipeline(ABC):
             data = lane.direct_prefix + call  # the prefix is the encoded request up to its only query
             sent = SentRequest(number, [packet], data, first_sent_at, now)
             sent.running_attempts = ((_FIRST_ATTEMPT, node),)
-            backlog.query_count += 1
         sent.node = node
         sent.attempt = _FIRST_ATTEMPT
 

@@ -6,6 +6,7 @@ import msgspec
 
 WAIT_POLL_PREFIX = b"\xc0"  # no poll of the change feed starts with this byte
 MAX_CHANGES_PER_POLL, MAX_POLL_BYTES = 128, 1 << 20  # the last call may exceed the size
+MAX_WAITING_BYTES = 512 << 20  # of all clients' calls at the leader; the last call may exceed it
 
 
 class ParkedCall(msgspec.Struct, array_like=True):
@@ -33,6 +34,7 @@ class WaitPoll(msgspec.Struct, frozen=True, array_like=True):
 class Wakeups(msgspec.Struct, frozen=True, array_like=True):
     ticket: int  # the place of the poll's new calls, or 0 if the leader lacks the poll's base
     numbers: list[int]  # the calls to resend
+    refused: list[int] = []  # the calls for which the leader has no room
 
 
 decode_wait_poll = msgspec.msgpack.Decoder(WaitPoll).decode

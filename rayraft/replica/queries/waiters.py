@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -9,7 +10,7 @@ import msgspec
 
 from rayraft.machine.guarded_calls import GuardedCalls
 from rayraft.machine.wire.requests import Status, reply
-from rayraft.machine.wire.wait_polls import ParkedCall, Wakeups, decode_wait_poll
+from rayraft.machine.wire.wait_polls import MAX_WAITING_BYTES, ParkedCall, Wakeups, decode_wait_poll
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
 from rayraft.replica.admission import ReplyCallback
@@ -23,6 +24,7 @@ GUARDS_PER_IDLE_SWEEP, IDLE_SWEEP_SECONDS = 100, 0.005  # the others wait until 
 TICK_SECONDS = 0.5  # between checks for timeouts, and the longest time between two evaluations of a guard
 ABSENT_SECONDS = 3.0  # a client that does not poll again within this time is forgotten
 REGATHER_SECONDS = 0.5  # how long the waiters of an earlier leader have to reclaim their places
+SMALL_CALL_BYTES = 1024  # such a call may always wait, because it may be the consumer that makes room
 _TICKET_BITS_PER_TERM = 36
 
 
@@ -31,6 +33,7 @@ class Place(NamedTuple):
     method: str
     digest: bytes
     idempotency_key: tuple[int, str] | None
+    size: int
 
 
 @dataclass(slots=True, eq=False)
@@ -42,6 +45,7 @@ class WaitingClient:
     expires_at: float = FOREVER
     places: dict[int, Place] = field(default_factory=dict)  # by the call's number
     woken: dict[int, int] = field(default_factory=dict)  # the ticket of each wakeup that it may not have seen
+    refused: set[int] = field(default_factory=set)  # repeated in each response, until the client removes them
 
 
 class WaiterHandler:
@@ -52,6 +56,7 @@ class WaiterHandler:
 
     1. Each place is in exactly one line, and each method in ``methods`` has a line.
     2. No poll is held while its client has an unseen wakeup.
+    3. ``size`` is the total of all places. From `MAX_WAITING_BYTES` on, only small calls get one.
     """
 
     def __init__(self, raft: Raft, guarded: GuardedCalls, clock: TurnClock, pause: ApplyPause) -> None:
@@ -59,6 +64,7 @@ class WaiterHandler:
         self.clients: dict[int, WaitingClient] = {}  # call `advance` in every turn while this is not empty
         self.methods: dict[str, MethodLines] = {}  # pass requests through `TurnOrder` while this is not empty
         self.next_due = FOREVER
+        self.size = 0
         self._epoch = guarded.epoch
         self._ticket = self._applied = 0
         self._next_tick = self._next_idle_sweep = -FOREVER
@@ -88,6 +94,7 @@ class WaiterHandler:
             client.version, self._next_idle_sweep = poll.version, -FOREVER
             for number, call in poll.changes.items():
                 client.woken.pop(number, None)
+                client.refused.discard(number)
                 if call is None:
                     self._leave(client, number)
                 else:
@@ -98,11 +105,16 @@ class WaiterHandler:
     def _join(self, client: WaitingClient, waiter: Waiter, call: ParkedCall) -> None:
         if (place := client.places.get(waiter.number)) is not None:  # it was woken in vain
             self.methods[place.method].wait_again(place.waiter)
+        elif self.size >= MAX_WAITING_BYTES and len(call.packet) > SMALL_CALL_BYTES:
+            client.refused.add(waiter.number)
         elif (guarded := self._guarded.load(call.packet)) is None:
             client.woken[waiter.number] = self._ticket
         else:
             name, self._ticket = guarded.call.method, max(self._ticket, call.ticket)
-            client.places[waiter.number] = Place(waiter, name, guarded.digest, guarded.idempotency_key)
+            client.places[waiter.number] = Place(
+                waiter, name, guarded.digest, guarded.idempotency_key, len(call.packet)
+            )
+            self.size += len(call.packet)
             self.methods.setdefault(name, MethodLines(guarded.is_command)).add(waiter, guarded)
             if call.ticket and self._regathered_at is None:
                 self._regathered_at = self._clock.turn_start + REGATHER_SECONDS
@@ -112,6 +124,7 @@ class WaiterHandler:
 
     def _leave(self, client: WaitingClient, number: int) -> None:
         if (place := client.places.pop(number, None)) is not None:
+            self.size -= place.size
             self.methods[place.method].remove(place.waiter, place.digest)
             if not self.methods[place.method].lines:
                 del self.methods[place.method]
@@ -119,7 +132,7 @@ class WaiterHandler:
     def _respond(self, client: WaitingClient, data: bytes = b"") -> None:
         if (answer := client.answer) is not None:
             client.answer, client.expires_at = None, self._clock.turn_start + ABSENT_SECONDS
-            answer(data or _response(self._ticket, [*client.woken]))
+            answer(data or _response(self._ticket, [*client.woken], client.refused))
 
     def _wake(self, waiters: list[Waiter], *, keep_places: bool) -> None:
         self._ticket += bool(waiters)
@@ -206,7 +219,8 @@ class WaiterHandler:
         placed = [place.waiter for client in self.clients.values() for place in client.places.values()]
         assert sorted(in_line) == sorted(placed), "1: each place is in one line"
         assert not any(client.answer and client.woken for client in self.clients.values()), "2: wakeups are sent"
+        assert self.size == sum(place.size for client in self.clients.values() for place in client.places.values()), "3"
 
 
-def _response(ticket: int, numbers: list[int]) -> bytes:
-    return reply(Status.OK, msgspec.msgpack.encode(Wakeups(ticket, numbers)))
+def _response(ticket: int, numbers: list[int], refused: Iterable[int] = ()) -> bytes:
+    return reply(Status.OK, msgspec.msgpack.encode(Wakeups(ticket, numbers, [*refused])))

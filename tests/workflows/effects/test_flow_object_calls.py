@@ -55,7 +55,7 @@ def bump(kv: Any) -> Any:
 
 
 def batched(kv: Any) -> Any:
-    with pytest.raises(TypeError), kv.batch() as batch:
+    with pytest.raises(TypeError), kv.batch() as batch:  # noqa: PT012
         result = batch.increment("n")
         batch.put("at", time.time())
         failed = batch.increment("n", "text")
