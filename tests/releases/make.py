@@ -17,6 +17,7 @@ import tarfile
 import time
 import urllib.error
 from collections.abc import Iterable
+from contextlib import suppress
 from datetime import datetime, timezone
 from decimal import Decimal
 from pathlib import Path
@@ -162,7 +163,7 @@ def keyvalue_log() -> None:
     kv("increment", "count", 10)
     kv("increment", "count", by=-0.5)
     kv("increment", "text")
-    with kv.handle.batch(return_exceptions=True) as batch:
+    with suppress(TypeError), kv.handle.batch() as batch:
         results = [batch.put("b1", 1), batch.increment("b1", 2), batch.increment("text"), batch.delete("b1")]
     kv.outcomes += [outcome_of(result.result) for result in results]
     kv.keep("every command of KeyValue, also with arguments that it refuses; no snapshot; the process was killed")
