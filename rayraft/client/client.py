@@ -243,7 +243,7 @@ class Client(Pipeline):
                         self._close_if_shut_down()
             if self.closed:
                 return []
-            drained = [(lane.reads, packet) for lane in self.backlog.lanes() for packet in lane.clear()]
+            drained = self._take_calls_in_order()
             self.backlog.recount()
             self._drained = [packet for reads, packet in drained if reads is None]
             polls = self._polls.take_all()
@@ -255,6 +255,16 @@ class Client(Pipeline):
             self.thread.call_unlocked(poll.on_response, Elsewhere())
         self.thread.wake()
         return drained
+
+    def _take_calls_in_order(self) -> list[tuple[Reads | None, Packet]]:
+        """Empty all lanes. Each query comes just before the first command that waits for it, or else last."""
+        held_commands = self.backlog.commands.held_commands
+        queries = {packet: lane.reads for lane in self.backlog.queries.values() for packet in lane.clear()}
+        calls: list[tuple[Reads | None, Packet]] = []
+        for command in self.backlog.commands.clear():
+            calls += [(queries.pop(query), query) for query in held_commands.get(command, ()) if query in queries]
+            calls.append((None, command))
+        return calls + [(reads, query) for query, reads in queries.items()]
 
     def _fail_commands_in_flight(self) -> None:
         """Give up on a removed shard. It may have applied these commands before its keys moved, so none is resent."""
@@ -306,6 +316,8 @@ class Client(Pipeline):
                 self.thread.start()
                 if reads is None:
                     self.query_order.rerouted_commands.append(packet)
+                else:
+                    self.query_order.rerouted_queries.append(packet)
                 self._send_packet(self.backlog.lane(reads), packet)
                 self.thread.wake()
                 return

@@ -12,6 +12,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextvars import Context
 from functools import partial
 from itertools import chain, islice
 from typing import Any, Final, TypeAlias, TypeVar
@@ -342,13 +343,15 @@ class Writer:
         # Send time, future, caller.
         reads, writes = deque[tuple[float, Any, CallGenerator]](), deque[tuple[float, Any, CallGenerator]]()
 
+        readers = Context()  # the callers are independent, but the client would keep one context's calls in order
+
         def resume(caller: CallGenerator, answer: Reply) -> None:
             try:
                 method, arguments = caller.send(answer)
             except StopIteration:
                 return
             try:
-                result = method.remote(*arguments)
+                result = method.remote(*arguments) if method is self._put else readers.run(method.remote, *arguments)
             except Exception as error:
                 result = self._failed_future(error)
             (writes if method is self._put else reads).append((clock(), result, caller))

@@ -25,6 +25,9 @@ REPLY_SIZE_SMOOTHING = 4  # roughly how many recent replies the reply size estim
 # How long a `Coalescer` waits: a base delay, an increment per caller (callers are woken one at a time), and a cap.
 # A call to a node takes a few milliseconds.
 BASE_DELAY_SECONDS, DELAY_PER_CALLER_SECONDS, MAX_DELAY_SECONDS = 0.001, 0.0001, 0.008
+# Each packet of commands that waits for queries costs two round trips. Without a limit, the last calls of a caller that
+# alternates between the two kinds would time out before they are sent.
+MAX_HELD_COMMAND_PACKETS = 128
 COOLDOWN_ROUNDS = 32  # rounds without coalescing after fewer than half of the callers returned
 
 
@@ -128,6 +131,7 @@ class CallLane:
     1. Each packet is in exactly one place. If Ctrl-C leaves it in several, ``sent`` takes precedence, then
        ``queued_packets``.
     2. At most `MAX_REQUESTS_IN_FLIGHT` requests are in flight, whatever the configured window.
+    3. A packet in ``held_commands`` keeps its place in the lane, so it also holds up the later ones.
     """
 
     node_errors: NodeErrors
@@ -137,6 +141,7 @@ class CallLane:
     sent_requests: dict[int, SentRequest] = field(default_factory=dict)
     held_queries: list[HeldQueries] = field(default_factory=list)
     may_extend_held_packet: bool = False
+    held_commands: dict[Packet, list[Packet]] = field(default_factory=dict)  # and the queries that each waits for
     last_request_number: int = 0
     coalescer: Coalescer = field(default_factory=Coalescer)
     pacer: Pacer = field(default_factory=Pacer)
@@ -181,6 +186,31 @@ class CallLane:
             else:
                 self.queued_packets.append(packet)
 
+    def hold_next_command(self, queries: list[Packet]) -> bool:
+        """Start a packet that waits for ``queries``, unless earlier packets do. Return whether one was started."""
+        if queries and self.held_commands:
+            awaited = set[Packet]().union(*self.held_commands.values())
+            queries = [query for query in queries if query not in awaited]
+        if not queries:
+            return False
+        self.close_current_packet()  # the queries may be waiting for it
+        self.held_commands.setdefault(self.current_packet, []).extend(queries)
+        return True
+
+    def queue_packet(self, packet: Packet) -> None:
+        """Queue a finished packet in the place of the current one, which must be empty."""
+        if self.current_packet in self.held_commands:
+            self.held_commands[packet] = self.held_commands.pop(self.current_packet)
+        self.queued_packets.append(packet)
+
+    def release_commands(self) -> None:
+        """Stop holding the commands whose queries have completed."""
+        self.held_commands = {
+            packet: queries
+            for packet, queries in self.held_commands.items()
+            if not all(query.done for query in queries)
+        }
+
     def has_free_slot(self, config: ClientConfig) -> bool:
         """Return whether a request may be sent now, however few calls it has."""
         in_flight = len(self.sent_requests) - self.deferred_request_count
@@ -201,7 +231,8 @@ class CallLane:
         With a free slot, anything queued is sent. Otherwise there must be enough to justify another request. Nothing
         is sent while the window is full.
         """
-        if has_slot and not self.sent_requests and len(self.queued_packets) == 1:  # a lone caller
+        held = self.held_commands
+        if has_slot and not held and not self.sent_requests and len(self.queued_packets) == 1:  # a lone caller
             return [self.queued_packets[0]]
         if not self.queued_packets or self._is_window_full(config):
             return []
@@ -210,6 +241,8 @@ class CallLane:
         packets: list[Packet] = []
         size = 0
         for packet in self.queued_packets:
+            if packet in held:
+                break
             if packets and (size + packet.size) * self.round_trip_size_ratio > config.request_bytes:
                 break
             packets.append(packet)
@@ -266,7 +299,7 @@ class CallLane:
         """Remove and return all packets."""
         self.close_current_packet()
         packets = self.packets()
-        self.sent_requests, self.queued_packets, self.held_queries = {}, deque(), []
+        self.sent_requests, self.queued_packets, self.held_queries, self.held_commands = {}, deque(), [], {}
         return packets
 
     def repair_after_interrupt(self, defer: Callable[[Callable[[], None]], None]) -> None:

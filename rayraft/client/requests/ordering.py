@@ -1,6 +1,6 @@
-"""Read-your-writes: track each caller's pending commands, so that its queries can wait for them.
+"""Keep each caller's calls in order: a query waits for its earlier commands, and a command for its earlier queries.
 
-A caller is a `contextvars` context, which means a thread or an asyncio task. A new task starts with the commands of
+A caller is a `contextvars` context, which means a thread or an asyncio task. A new task starts with the calls of
 its creator, so `asyncio.gather` and `asyncio.wait_for` keep the order, but sibling tasks do not wait for each other.
 """
 
@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from contextvars import ContextVar
 from time import monotonic
 from types import MappingProxyType
+from typing import TypeVar
 from weakref import ref
 
 from msgspec import Struct
@@ -18,6 +19,8 @@ from rayraft.client.reads import Reads
 from rayraft.client.requests.lane import CallLane
 from rayraft.client.results import Packet
 from rayraft.machine.wire.requests import Consistency
+
+Tracked = TypeVar("Tracked")
 
 
 class OwnCommands(Struct, gc=False):
@@ -30,6 +33,9 @@ class OwnCommands(Struct, gc=False):
 # Tasks share a mapping, so it is replaced and never changed. The keys are weak because a thread may never call again.
 _pending: ContextVar[Mapping[ref[Packet], OwnCommands]] = ContextVar("rayraft_commands", default=MappingProxyType({}))
 tracked_commands = _pending.get
+# The same for queries, with the scope of each packet.
+_queries: ContextVar[Mapping[ref[Packet], object]] = ContextVar("rayraft_queries", default=MappingProxyType({}))
+tracked_queries = _queries.get
 
 
 def track_command(packet: Packet, scope: object, timeout_s: float) -> None:
@@ -43,6 +49,22 @@ def track_command(packet: Packet, scope: object, timeout_s: float) -> None:
         _pending.set(updated)
     elif timeout_at > (own := pending[key]).timeout_at:
         own.timeout_at = timeout_at
+
+
+def track_query(packet: Packet, scope: object) -> None:
+    """Record that the caller has added a query to ``packet`` and does not wait for it."""
+    pending, updated = tracked_queries(), {ref(packet): scope}
+    for other in pending:  # `_without_completed`, inlined because a coroutine gets here on every call
+        if (earlier := other()) is not None and not earlier.done:
+            updated[other] = pending[other]
+    _queries.set(updated)
+
+
+def earlier_queries(scopes: Collection[object]) -> list[Packet]:
+    """Return the caller's pending queries in these clients. One without a reply fails soon after its deadline."""
+    pending = _without_completed(tracked_queries())
+    _queries.set(pending)
+    return [packet for key, scope in pending.items() if scope in scopes and (packet := key()) is not None]
 
 
 def earlier_commands(scopes: Collection[object]) -> list[Packet]:
@@ -59,20 +81,24 @@ def earlier_commands(scopes: Collection[object]) -> list[Packet]:
     ]
 
 
-def _without_completed(pending: Mapping[ref[Packet], OwnCommands]) -> dict[ref[Packet], OwnCommands]:
+def _without_completed(pending: Mapping[ref[Packet], Tracked]) -> dict[ref[Packet], Tracked]:
     return {key: own for key, own in pending.items() if (packet := key()) is not None and not packet.done}
 
 
 class QueryOrder:
-    """Holds each query of one client, unless it is stale, until its caller's earlier commands have completed."""
+    """Holds each query of one client, unless it is stale, until its caller's earlier commands have completed.
+
+    It also holds each command until its caller's earlier queries have, because nodes answer queries outside the log.
+    """
 
     def __init__(self) -> None:
         self.scopes: tuple[object, ...] = (object(),)  # the clients whose commands precede queries, this one first
         self.wakeups: set[Callable[[], None]] = set()  # `ClientThread.wake` of each of these that holds queries
         self.rerouted_commands: list[Packet] = []  # from other shards; all queries wait for them
+        self.rerouted_queries: list[Packet] = []  # from other shards; the next command waits for them
 
     def follow(self, other: QueryOrder) -> None:
-        """Make queries also wait for their callers' commands in another client."""
+        """Make calls also wait for their callers' calls in another client."""
         self.scopes, self.wakeups = self.scopes + other.scopes, other.wakeups
 
     def commands_before(self, reads: Reads) -> list[Packet]:
@@ -82,16 +108,26 @@ class QueryOrder:
         self.rerouted_commands = [packet for packet in self.rerouted_commands if not packet.done]
         return earlier_commands(self.scopes) + self.rerouted_commands
 
-    def release_queries(self, query_lanes: Iterable[CallLane], now: float, wake: Callable[[], None]) -> None:
-        """Queue the queries that may be sent. While any are held, `wake_clients` calls ``wake``."""
+    def hold_next_command(self, lane: CallLane, wake: Callable[[], None]) -> None:
+        """Make the next command in ``lane`` wait for the queries that must not see it."""
+        rerouted = [packet for packet in self.rerouted_queries if not packet.done]
+        if lane.hold_next_command(earlier_queries(self.scopes) + rerouted):
+            wake()  # the client thread does not know about this packet yet
+        self.rerouted_queries = []  # later commands are behind this one
+
+    def release_calls(self, all_lanes: Iterable[CallLane], now: float, wake: Callable[[], None]) -> None:
+        """Let go of the calls that may be sent. While any are held, `wake_clients` calls ``wake``."""
+        if self.rerouted_queries and all(packet.done for packet in reversed(self.rerouted_queries)):
+            self.rerouted_queries = []
         if self.rerouted_commands and all(packet.done for packet in reversed(self.rerouted_commands)):
             self.rerouted_commands = []
-        if lanes := [lane for lane in query_lanes if lane.held_queries]:
-            self.wakeups.add(wake)  # first, because commands complete without the lock
+        if lanes := [lane for lane in all_lanes if lane.held_queries or lane.held_commands]:
+            self.wakeups.add(wake)  # first, because calls complete without the lock
         else:
             self.wakeups.discard(wake)
         for lane in lanes:
             lane.release_queries(now)
+            lane.release_commands()
 
     def wake_clients(self) -> None:
         for wake in self.wakeups.copy():

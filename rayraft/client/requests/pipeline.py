@@ -18,6 +18,7 @@ from collections.abc import Callable
 from functools import partial
 from time import monotonic
 from typing import Any
+from weakref import ref
 
 from rayraft.client.config import MAX_REQUEST_BYTES, ClientConfig
 from rayraft.client.endpoints import Endpoints, PendingReply
@@ -26,15 +27,22 @@ from rayraft.client.other_python import OtherPython, other_python
 from rayraft.client.process.owner import CallOwner
 from rayraft.client.reads import LINEARIZABLE, Reads
 from rayraft.client.requests.backlog import Backlog, check_call_size
-from rayraft.client.requests.lane import CallLane, HeldQueries, SentRequest
+from rayraft.client.requests.lane import MAX_HELD_COMMAND_PACKETS, CallLane, HeldQueries, SentRequest
 from rayraft.client.requests.node_errors import NodeErrors
-from rayraft.client.requests.ordering import QueryOrder, track_command, tracked_commands
+from rayraft.client.requests.ordering import (
+    QueryOrder,
+    earlier_queries,
+    track_command,
+    track_query,
+    tracked_commands,
+    tracked_queries,
+)
 from rayraft.client.requests.sender import RequestSender
 from rayraft.client.requests.session import ClientSession
 from rayraft.client.requests.thread import ClientThread
 from rayraft.client.results import Packet, Reply, Result
 from rayraft.client.trace import CommandTrace
-from rayraft.errors import BadCall, CommandTimeout
+from rayraft.errors import BadCall, CommandTimeout, Overloaded
 from rayraft.machine.ambient.submissions import refuse_call_to_group
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.calls import decode_calls
@@ -57,7 +65,7 @@ _FIRST_ATTEMPT = 1
 class Pipeline(ABC):
     """Accepts calls, and connects the parts that carry them out. `rayraft.client.client.Client` adds the lifecycle.
 
-    All state is in the parts. A call waits in the `Backlog`, and a query also for the `QueryOrder`. The `RequestSender`
+    All state is in the parts. A call waits in the `Backlog`, and then for the `QueryOrder`. The `RequestSender`
     sends it in the `ClientSession`, and retries it on the `ClientThread`.
 
     1. ``lock`` protects all parts. It is acquired at each entry point: a call, a reply, or `_run_due_work`.
@@ -164,6 +172,8 @@ class Pipeline(ABC):
             if is_in_finalizer():
                 return self._send_from_finalizer(call, timeout_s, reads, waits=waits)
         with self.lock:
+            if reads is None and (tracked_queries() or self.query_order.rerouted_queries):
+                self._wait_for_fewer_held_commands(timeout_s)
             # 1. Admit the call. `Backlog.admit` waits for room or raises, so it is skipped if neither can be needed.
             is_full = backlog.size + size > config.max_open_bytes or backlog.calls >= config.max_open_calls
             may_be_refused = backlog.new_call_error is not None or (owner and owner.error)
@@ -181,6 +191,9 @@ class Pipeline(ABC):
                 packet = lane.current_packet
                 coalescer = lane.coalescer
                 if reads is None:
+                    if tracked_queries() or self.query_order.rerouted_queries:  # they must not see this command
+                        self.query_order.hold_next_command(lane, self.thread.wake)
+                        packet = lane.current_packet
                     if not waits:  # the caller's later queries must see this command
                         own_scope = self.query_order.scopes[0]
                         track_command(packet, own_scope, timeout_s)
@@ -189,7 +202,11 @@ class Pipeline(ABC):
                     if tracked_commands() or self.query_order.rerouted_commands:
                         commands = self.query_order.commands_before(reads)
                         if commands:
-                            return self._hold_query(lane.packet_behind(commands, config), call, timeout_s, owner)
+                            packet = lane.packet_behind(commands, config)
+                    if not waits and ref(packet) not in tracked_queries():
+                        track_query(packet, self.query_order.scopes[0])
+                    if packet is not lane.current_packet:
+                        return self._hold_query(packet, call, timeout_s, owner)
                 result = packet.add(call, timeout_s, owner)
                 if tracing is not None:
                     packet.traces += (tracing,)
@@ -269,14 +286,26 @@ class Pipeline(ABC):
             earlier_commands = None  # those that a packet of queries must wait for
             if lane.reads is not None:
                 earlier_commands = self.query_order.commands_before(lane.reads)
+            else:
+                self.query_order.hold_next_command(lane, self.thread.wake)
             if earlier_commands:
                 lane.held_queries.append(HeldQueries(packet, earlier_commands))
             else:
-                lane.queued_packets.append(packet)
+                lane.queue_packet(packet)
             self.sender.send_queued(lane, awaited)
         except BaseException:  # Ctrl-C
             self.sender.repair_after_interrupt()
             raise
+
+    def _wait_for_fewer_held_commands(self, timeout_s: float) -> None:
+        """Slow down a caller that alternates between queries and commands. Hold the lock. Raise Overloaded."""
+        lane, deadline = self.backlog.commands, monotonic() + timeout_s
+        while len(lane.held_commands) >= MAX_HELD_COMMAND_PACKETS and self.backlog.new_call_error is None:
+            if not self.backlog.wait(deadline - monotonic()):
+                raise Overloaded(
+                    f"this command was not sent, because earlier commands still waited for their callers' queries "
+                    f"after {timeout_s} s: {str(self.node_errors) or 'check that a majority of the nodes is up'}"
+                )
 
     def _hold_query(self, packet: Packet, call: bytes, timeout_s: float, owner: CallOwner | None) -> Result:
         """Add a query to a packet that the client thread sends once the caller's earlier commands have completed."""
@@ -376,6 +405,8 @@ class Pipeline(ABC):
             first_sent_at = session.clock()
             if session.id == NEW_SESSION or first_sent_at - session.used_at > config.session_ttl / 2:
                 return None  # the session is not open yet, or may expire soon
+            if tracked_queries() and earlier_queries(self.query_order.scopes):
+                return None  # it must wait for the caller's queries in another client
             last_answered = number - 1  # no other call is pending
             send = self.endpoints.submit
             data = encode_request(session.id, number, last_answered, packet.calls)

@@ -270,7 +270,7 @@ class RequestSender:
     def send_due(self, now: float, latest: float) -> float:
         """Send everything that is due and return when to run again, no later than ``latest``."""
         due = latest
-        self._query_order.release_queries(self._backlog.queries.values(), now, self._thread.wake)
+        self._query_order.release_calls(self._backlog.lanes(), now, self._thread.wake)
         for lane in self._backlog.lanes():
             for number, sent in sorted(lane.sent_requests.items()):
                 # It may have completed during this loop.

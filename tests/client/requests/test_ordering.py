@@ -1,4 +1,4 @@
-"""A query sees its caller's earlier commands, and waits for no others."""
+"""A query sees its caller's earlier commands and none of its later ones, and waits for no others."""
 
 from __future__ import annotations
 
@@ -120,6 +120,58 @@ def test_queries_stay_behind_commands_that_move_to_another_shard() -> None:
         assert is_held(new, new.look("new"))
         new.next().ok()
         assert new.next().contents == ["moved", "new"]
+
+
+@pytest.mark.parametrize("in_batch", [False, True])
+def test_query_sees_no_later_command_on_a_bad_network(in_batch: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rayraft.client.requests.pipeline.MAX_HELD_COMMAND_PACKETS", 4)
+    group = FlakyGroup(0, machine=KeyValue)
+    client = Client(group, ClientConfig(backoff=0.001, max_backoff=0.002))
+    with Handle(access_to(client), Store()) as kv, ThreadPoolExecutor(2) as pool:
+
+        def collect(key: str) -> list[int]:
+            reads = []
+            for _ in range(10):
+                kv.increment.remote(key)
+                reads.append(kv.get.remote(key))
+                if in_batch:
+                    with kv.batch() as batch:
+                        batch.put(key, 0)
+                else:
+                    kv.put.remote(key, 0)
+                assert len(client.backlog.commands.held_commands) <= 4
+            return [each.result() for each in reads]
+
+        assert list(pool.map(collect, "ab")) == [[1] * 10] * 2
+    group.end()
+
+
+def test_command_waits_only_for_the_queries_of_its_caller() -> None:
+    with scenario_in_session() as s, ThreadPoolExecutor(1) as pool:
+        s.look("query")
+        query = s.next()
+        pool.submit(s.note, "theirs").result()
+        s.next().ok()
+        mine = [s.note(1), s.note(2)]
+        s.client._run_due_work()
+        assert [*s.client.backlog.commands.held_commands] == [mine[0]._packet]
+        query.ok()
+        assert s.next().contents == [1, 2]
+
+
+def test_commands_stay_behind_queries_that_move_to_another_shard() -> None:
+    with scenario_in_session() as old, scenario_in_session() as new:
+        old.client.on_keys_moved = lambda _: None
+        old.look("query")
+        command = old.note("moved")
+        old.next().refuse(Status.WRONG_SHARD)
+        for reads, packet in old.client.drain():
+            new.client.resend(packet, reads)
+        query = new.next()
+        assert query.contents == ["query"]
+        assert command._packet in new.client.backlog.commands.held_commands
+        query.ok()
+        assert new.next().contents == ["moved"]
 
 
 def test_tracking_keeps_no_completed_command_alive() -> None:
