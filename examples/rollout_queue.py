@@ -1,9 +1,12 @@
 """A bounded queue between rollout workers and a trainer. No sample is lost or repeated when its leader is killed.
 
+A call waits in its caller's process, so a trainer that is killed while it waits takes no samples.
+
 Run it with `python examples/rollout_queue.py`.
 """
 
 import collections
+import math
 import tempfile
 
 import ray
@@ -34,12 +37,12 @@ class RolloutQueue:
 @ray.remote(num_cpus=0)
 def roll_out(queue, prompts):
     for prompt in prompts:
-        ray.get(queue.put_sample.remote({"prompt": prompt, "reward": prompt % 2}))
+        queue.put_sample({"prompt": prompt, "reward": prompt % 2})
 
 
 def main(data_dir):
     handle = rayraft.start(RolloutQueue, name="rollouts", data_dir=data_dir)
-    queue = rayraft.as_actor(handle)
+    queue = handle.options(timeout=math.inf)  # workers and the trainer wait for each other without a limit
 
     workers = [roll_out.remote(queue, range(first, 40, 2)) for first in range(2)]
     trained = []
@@ -47,11 +50,11 @@ def main(data_dir):
         if step == 5:
             print("killing the leader")
             ray.kill(handle.cluster.actor(handle.cluster.leader()), no_restart=False)
-        trained += ray.get(queue.get_batch.remote(4))
+        trained += queue.get_batch(4)
     ray.get(workers)
 
     print(f"trained on {len(trained)} samples of {len({sample['prompt'] for sample in trained})} prompts")
-    print(ray.get(queue.queue_statistics.remote()))
+    print(queue.queue_statistics())
     handle.cluster.shutdown()
 
 

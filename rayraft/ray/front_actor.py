@@ -2,27 +2,32 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import math
 import threading
 import time
-import traceback
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import ray
 from ray.actor import ActorHandle
-from ray.exceptions import RayTaskError, TaskCancelledError
 
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Group, Handle, group_of, is_waiting, key_of, keyed, timeout_of
 from rayraft.client.idempotency import IdempotencyKey
-from rayraft.client.results import Result
-from rayraft.client.waiting import run_in_thread
-from rayraft.errors import BadConfiguration, NoQuorum, NoSuchGroup, WrongGroup
-from rayraft.machine.api.guards import NUM_RETURNS_KEY, WAITING_METHODS_KEY, is_concurrent, ray_method_options
+from rayraft.errors import (
+    BadCall,
+    BadConfiguration,
+    CommandFailed,
+    NoQuorum,
+    NoSuchGroup,
+    Overloaded,
+    RayraftError,
+    WrongGroup,
+)
+from rayraft.machine.api.guards import ray_method_options
 from rayraft.machine.calls import freeze_result, node_warnings, unwrap_result, warn_once
 from rayraft.machine.idempotency import ACTOR_KEYS
 from rayraft.machine.pickling.unpickling import (
@@ -34,11 +39,9 @@ from rayraft.machine.pickling.unpickling import (
 from rayraft.ray import private
 from rayraft.ray.client.exit_hooks import raise_if_cancelled
 from rayraft.ray.front_outages import Outages
-from rayraft.ray.front_retries import Retries
+from rayraft.ray.front_retries import RETRY_ARGUMENT, RETRY_OPTIONS, Retries, Retry, retry_arguments
 
 log = logging.getLogger("rayraft")
-# Ray's default for an async actor, 1,000, would let that many waiting calls block the one that wakes them.
-MAX_CONCURRENT_CALLS = 20_000
 CONNECT_INTERVAL_SECONDS = 1.0
 RELAY_SECONDS = 60.0  # for how long results carry a warning that the actor has logged
 IGNORED_OPTION_WARNING = (
@@ -47,7 +50,17 @@ IGNORED_OPTION_WARNING = (
 )
 CONCURRENCY_GROUP_MESSAGE = (
     "an actor from as_actor has no concurrency groups, so this call was not sent. Remove concurrency_group from its "
-    "options: a call that waits for its guard (when=) blocks no other"
+    "options. To forward several calls at once, pass max_concurrency= to as_actor"
+)
+WAITING_COMMAND_MESSAGE = (
+    "{method}() is a command that waits for a guard (when=), so as_actor does not forward it: Ray does not tell an "
+    "actor that a caller has died, and the command would later run for nobody. This call was not sent. Make it on a "
+    "handle, which you can pass to tasks and actors: rayraft.connect({group!r}).{method}(...)"
+)
+WAITING_QUERY_MESSAGE = (
+    "{method}() waits for a guard (when=), which would block an actor that forwards one call at a time. This call was "
+    "not sent. Make it on a handle: rayraft.connect({group!r}).{method}(...). Or, if your calls need no order, write "
+    "as_actor(handle, max_concurrency=100)"
 )
 
 _recent_warnings: deque[tuple[float, str]] = deque(maxlen=16)  # in the actor's process, each with its time
@@ -57,17 +70,20 @@ def as_actor(handle: Any, **ray_options: Any) -> ActorHandle:
     """Return a Ray actor with the commands and queries of a replicated object, so that callers need no changes.
 
     ``ray.get``, ``ray.wait``, top-level ``ObjectRef`` arguments, ``ActorPool``, ``ray.get_actor`` and exceptions work
-    as with any actor. The actor has no state: it forwards each call with an idempotency key. If it dies, Ray restarts
-    it and retries the calls, and each command is still applied once. Callers pause until then.
+    as with any actor. The actor has no state, and forwards one call at a time, so each caller's calls stay in order. If
+    it dies, its pending calls fail, and Ray restarts it. If you set ``max_task_retries``, Ray sends those calls again,
+    in any order, and each command is still applied once.
 
-    One caller's calls stay in order, except across a restart of this actor, or if the class has async or waiting
-    methods. As with any actor, calls have no timeout, unless ``handle`` has another one than the default. They
-    wait for a group that is stopped, and raise WrongGroup if an unrelated group has taken its name.
+    As with any actor, calls have no timeout, unless ``handle`` has another one than the default. They wait for a group
+    that is stopped, and raise WrongGroup if an unrelated group has taken its name.
+
+    Call methods that wait (``when=``) on the handle. On the actor, ``.remote`` raises BadCall for such a command, and
+    for such a query unless ``max_concurrency`` is above 1.
 
     Args:
         handle: A handle from `start` or `connect`. Calling it directly is faster.
         ray_options: Options for the actor, such as ``name`` and ``lifetime``. By default it uses no CPU, and Ray
-            restarts it and retries its calls without a limit.
+            restarts it without a limit.
 
     Raises:
         BadConfiguration: ``handle`` is not a handle, or has ``idempotency_key`` or ``chunked``.
@@ -78,37 +94,57 @@ def as_actor(handle: Any, **ray_options: Any) -> ActorHandle:
         )
     if key_of(handle) is not None or handle._chunked:
         raise BadConfiguration(
-            "as_actor gives each command its own idempotency key, so its handle can have neither idempotency_key nor "
+            "as_actor forwards many commands, each as a whole, so its handle can have neither idempotency_key nor "
             "chunked=True. Pass the handle without these options"
         )
     if timeout_of(handle) == DEFAULT_TIMEOUT_S:
         handle = handle.options(timeout=math.inf)
     group = group_of(handle)
-    options: dict[str, Any] = {"num_cpus": 0, "max_restarts": -1, "max_task_retries": -1}
-    if concurrent := is_concurrent(group.sealed):
-        options["max_concurrency"] = MAX_CONCURRENT_CALLS
-    methods = {name: _forwarder(name, concurrent=concurrent) for name in sorted(group.commands | group.queries)}
+    options: dict[str, Any] = {"num_cpus": 0, "max_restarts": -1}
+    threads = ray_options.get("max_concurrency") or 1
+    methods = {name: _actor_method(group, name, threads) for name in sorted(group.commands | group.queries)}
     for name, option, value in ray_method_options(group.sealed):
         if isinstance(value, str) or (option == "num_returns" and not value):
             log.warning(IGNORED_OPTION_WARNING, option, value, name)
         else:
             methods[name] = ray.method(**{option: value})(methods[name])
-    for method in methods.values():  # Ray would abort the actor, and retry the call after each restart
-        private.refuse_call_option(method, "concurrency_group", BadConfiguration(CONCURRENCY_GROUP_MESSAGE))
     cls = type(f"rayraft_{group.name}", (_Front,), methods)
-    actor = ray.remote(cls).options(**options | ray_options).remote(handle)
-    _warn_of_differences(actor, group, ray_options)
+    actor = ray.remote(cls).options(**options | ray_options).remote(handle, threads)
+    _warn_of_missing_methods(actor, group)
     return actor
 
 
-def _warn_of_differences(actor: ActorHandle, group: Group, ray_options: dict[str, Any]) -> None:
-    limit = ray_options.get("max_concurrency") or MAX_CONCURRENT_CALLS
-    if WAITING_METHODS_KEY in group.sealed and limit < MAX_CONCURRENT_CALLS:
-        log.warning(
-            "with max_concurrency=%d, that many calls that wait for a guard (when=) block all others through as_actor, "
-            "including the one that would wake them. Remove the option",
-            limit,
-        )
+def _actor_method(group: Group, name: str, threads: int) -> Callable[..., Any]:
+    method = _forwarder(name)
+    before_call = partial(_before_call, _refusal(group, name, threads))
+    private.intercept_calls(method, ("concurrency_group", *RETRY_OPTIONS), before_call)
+    return method
+
+
+def _refusal(group: Group, name: str, threads: int) -> str:
+    """Return why an actor with this many threads cannot safely forward the method, or "" if it can."""
+    if not is_waiting(group, name):
+        return ""
+    if name in group.commands:
+        return WAITING_COMMAND_MESSAGE.format(method=name, group=group.name)
+    if threads == 1:
+        return WAITING_QUERY_MESSAGE.format(method=name, group=group.name)
+    return ""
+
+
+def _before_call(refusal: str, options: dict[str, Any]) -> dict[str, int]:
+    """In the caller: refuse a call, or return the keyword arguments to add to it.
+
+    An error in an ``ObjectRef`` would not stop a caller that never reads it.
+    """
+    if refusal:
+        raise BadCall(refusal)
+    if options["concurrency_group"]:  # Ray would abort the actor
+        raise BadConfiguration(CONCURRENCY_GROUP_MESSAGE)
+    return retry_arguments(options)
+
+
+def _warn_of_missing_methods(actor: ActorHandle, group: Group) -> None:
     if missing := sorted(name for name in group.commands | group.queries if not hasattr(actor, name)):
         log.warning(
             "get_if_exists found an actor that lacks these methods of %r: %s. Remove it with ray.kill(actor), and call "
@@ -122,33 +158,36 @@ class _Front:
     """The base of the actor's class.
 
     Ray stores that class with the code of `_forwarder`, and another version of rayraft may load it. So that code, and
-    the interfaces of `_method` and `_Outcome` that it uses, must not change.
+    the interfaces of `_method` and `_Outcome` that it uses, must stay compatible.
     """
 
-    def __init__(self, handle: Handle) -> None:
+    def __init__(self, handle: Handle, threads: int = 1) -> None:
         self._handle = handle
+        self._threads = threads
+        self._waiting_places = threading.Semaphore(threads - 1)  # one thread stays free for the call that wakes them
         self._next_attempt_at = 0.0
         self._retries = Retries()
         self._outages = Outages(handle.name)
-        self._cancelled: set[asyncio.Task[None]] = set()  # the event loop keeps only weak references
         log.addFilter(_remember_warning)
         threading.Thread(target=self._outages.run, name="rayraft-outages", daemon=True).start()
 
-    def _method(self, name: str, called_at: float) -> _Attempt | None:
+    def _method(self, name: str, called_at: float, retry: Retry = Retry.AFTER_EXCEPTION) -> _Attempt | None:
         """Return the method for the running task, or None while the group is stopped and the call may wait."""
         raise_if_cancelled()
         handle = self._handle
+        if refusal := _refusal(group_of(handle), name, self._threads):  # a compiled graph skips `_before_call`
+            raise BadCall(refusal)
         may_wait = time.monotonic() < called_at + timeout_of(handle)
         if may_wait and time.monotonic() < self._next_attempt_at:
             return None
         reason = ""
         try:
-            if name not in group_of(handle).queries:
+            if retry is not Retry.NEVER and name in group_of(handle).commands:
                 handle = keyed(handle, IdempotencyKey(ACTOR_KEYS, self._retries.key(_task_id())))
-            return _Attempt(self, name, getattr(handle, name))
+            return _Attempt(self, name, getattr(handle, name), retry)
         except (NoSuchGroup, NoQuorum) as error:
             if not may_wait or isinstance(error, WrongGroup):
-                return _Attempt(self, name, error)
+                return _Attempt(self, name, error, retry)
             reason = str(error)
         finally:
             self._outages.connect_error = reason
@@ -158,87 +197,43 @@ class _Front:
 
 @dataclass(slots=True)
 class _Attempt:
-    """One attempt of a Ray task. It calls the handle's method, and deals with failure and cancellation."""
+    """One attempt of a Ray task. It calls the handle's method."""
 
     front: _Front
     name: str
     method: Any  # or the error that connecting raised
-
-    def _connected_method(self) -> Any:
-        if isinstance(self.method, Exception):
-            raise self.method
-        return self.method
+    retry: Retry
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        is_command = self.name in group_of(self.front._handle).commands
+        if not is_waiting(group_of(self.front._handle), self.name):
+            return self._forward(args, kwargs)
+        if not self.front._waiting_places.acquire(blocking=False):
+            raise Overloaded(
+                f"{self.name}() was not sent, because {self.front._threads - 1} calls already wait for a guard (when=) "
+                "in this actor. Pass a higher max_concurrency to as_actor, or make the call on a handle"
+            )
         try:
-            result = self._connected_method()(*args, **kwargs)
-        except TaskCancelledError:  # it only ends the wait. With the same key, a second call gets the outcome
-            if is_command:
-                outcome = run_in_thread(lambda: self.method(*args, **kwargs))
-                outcome.add_done_callback(lambda _: _log_dropped(self.name, outcome.exception() or outcome.result()))
-            raise
-        except Exception as error:
-            return self._fail(error)
-        if is_command and ray.get_runtime_context().is_canceled():
-            _log_dropped(self.name, result)
-        return result
+            return self._forward(args, kwargs)
+        finally:
+            self.front._waiting_places.release()
 
-    async def remote(self, /, *args: Any, **kwargs: Any) -> Any:
+    def _forward(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         try:
-            pending = self._connected_method().remote(*args, **kwargs)
-            return await pending
-        except asyncio.CancelledError:  # Ray reports the call as cancelled, whatever this returns
-            self._report_cancelled(pending)
+            if isinstance(self.method, Exception):
+                raise self.method
+            return self.method(*args, **kwargs)
+        except WrongGroup:
+            raise self.front._outages.replaced_error() from None
+        except RayraftError:  # the command may have succeeded, so a retry keeps its key
             raise
-        except Exception as error:
-            return self._fail(error)
-
-    def _fail(self, error: Exception) -> _Failure:
-        """Raise the error for the caller, or return it if Ray must not retry the call. ``ray.get`` raises both."""
-        if isinstance(error, WrongGroup):
-            error = self.front._outages.replaced_error()
-        if self.front._retries.record_failure(_task_id(), error, time.monotonic()):
-            raise error
-        advice = f"as_actor stopped retrying {self.name}(), which keeps raising. To wait for a condition, use when="
-        failure = RayTaskError(self.name, "".join([*traceback.format_exception(error), advice]), _Forwarded(error))
-        count = group_of(self.front._handle).sealed.get(NUM_RETURNS_KEY, {}).get(self.name, 1)
-        return _Failure(failure if count == 1 else (failure,) * count)
-
-    def _report_cancelled(self, pending: Result) -> None:
-        """Log the outcome of a cancelled command when it arrives. The client deals with one that still waits."""
-        group = group_of(self.front._handle)
-        if self.name in group.commands and not is_waiting(group, self.name):
-            task = asyncio.ensure_future(_log_when_done(self.name, pending))
-            self.front._cancelled.add(task)
-            task.add_done_callback(self.front._cancelled.discard)
-
-
-@dataclass(slots=True)
-class _Failure:
-    """The end of a task's retries. Ray must get its errors unwrapped."""
-
-    returned: RayTaskError | tuple[RayTaskError, ...]
+        except BaseException:
+            if self.retry is Retry.AFTER_EXCEPTION:
+                self.front._retries.record_exception(_task_id())
+            raise
 
 
 def _task_id() -> str:
     return str(ray.get_runtime_context().get_task_id())
-
-
-async def _log_when_done(name: str, pending: Result) -> None:
-    try:
-        outcome = await pending
-    except Exception as error:
-        outcome = error
-    _log_dropped(name, outcome)
-
-
-def _log_dropped(name: str, outcome: object) -> None:
-    log.warning(
-        "ray.cancel came too late to stop the command %s(), and its caller did not get the outcome: %.200r",
-        name,
-        outcome,
-    )
 
 
 def _remember_warning(record: logging.LogRecord) -> bool:
@@ -258,9 +253,11 @@ class _Outcome:
     """Passes on one call's result or exception so that a class from the caller's script stays that class.
 
     This process can only make a copy of such a class, which the caller's ``isinstance`` and ``except`` would not match.
+    An exception of the method that would end this process, such as SystemExit, becomes a CommandFailed.
     """
 
     _has_script_class = False
+    _received: Any = None  # tells the method's SystemExit from the one with which Ray ends this process
 
     def __enter__(self) -> _Outcome:
         self._token = LOADS_OVERRIDE.set(self._loads)
@@ -268,17 +265,18 @@ class _Outcome:
 
     def _loads(self, data: bytes) -> Any:
         self._has_script_class |= has_class_by_value(data)
-        return loads_with_unpickler(data, ResultUnpickler)
+        self._received = loads_with_unpickler(data, ResultUnpickler)
+        return self._received
 
     def for_caller(self, result: Any) -> Any:
         """Return the result to give Ray."""
-        if isinstance(result, _Failure):
-            return result.returned
         warnings = _warnings_for_callers()
         return _Delivery(result, self._has_script_class, warnings) if self._has_script_class or warnings else result
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         LOADS_OVERRIDE.reset(self._token)
+        if error is not None and error is self._received and not isinstance(error, Exception):
+            raise CommandFailed(f"the method raised {error!r:.200}, which Ray cannot pass to a caller") from error
         if isinstance(error, Exception) and self._has_script_class:
             raise _Forwarded(error) from error
 
@@ -320,21 +318,14 @@ def _warn_and_return(result: Any, warnings: list[str]) -> Any:
     return result
 
 
-def _forwarder(name: str, *, concurrent: bool) -> Callable[..., Any]:
-    def call(self: _Front, /, *args: Any, **kwargs: Any) -> Any:
+def _forwarder(name: str) -> Callable[..., Any]:
+    def forward(self: _Front, /, *args: Any, **kwargs: Any) -> Any:
         called_at = time.monotonic()
-        while (method := self._method(name, called_at)) is None:
+        retry = Retry(kwargs.pop(RETRY_ARGUMENT, Retry.NEVER))
+        while (method := self._method(name, called_at, retry)) is None:
             time.sleep(CONNECT_INTERVAL_SECONDS)
         with _Outcome() as outcome:
             return outcome.for_caller(method(*args, **kwargs))
 
-    async def call_concurrently(self: _Front, /, *args: Any, **kwargs: Any) -> Any:
-        called_at = time.monotonic()
-        while (method := self._method(name, called_at)) is None:
-            await asyncio.sleep(CONNECT_INTERVAL_SECONDS)
-        with _Outcome() as outcome:
-            return outcome.for_caller(await method.remote(*args, **kwargs))
-
-    forward = call_concurrently if concurrent else call
     forward.__name__ = forward.__qualname__ = name
     return forward

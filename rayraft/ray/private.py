@@ -418,18 +418,20 @@ def compiled_graph_types() -> tuple[type, ...]:
 
 
 @_private_api
-def refuse_call_option(method: Any, option: str, error: Exception) -> None:
-    """Make ``actor.method.options(option=...).remote()`` raise ``error`` in the caller, whichever process that is."""
-    if option not in inspect.unwrap(ray.actor.ActorMethod._remote).__code__.co_cellvars:
-        raise KeyError(option)  # `check` would never find it
+def intercept_calls(method: Any, options: tuple[str, ...], hook: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
+    """Make ``actor.method.remote()`` call ``hook`` first, in the caller, whichever process that is.
 
-    def check(invocation: Any) -> Any:  # pickled with the actor's class, so it must use no global name
-        variables = getattr(getattr(invocation, "__code__", None), "co_freevars", ())
-        if option in variables and invocation.__closure__[variables.index(option)].cell_contents:
-            raise type(error)(*error.args)
-        return invocation
+    The hook gets the call's values of ``options``. It raises, or returns keyword arguments to add to the call.
+    """
+    if missing := {*options} - {*inspect.unwrap(ray.actor.ActorMethod._remote).__code__.co_cellvars}:
+        raise KeyError(missing)  # `decorate` would never find them
 
-    method.__ray_invocation_decorator__ = check
+    def decorate(invocation: Any) -> Any:  # pickled with the actor's class, so it must use no global name
+        cells = dict(zip(invocation.__code__.co_freevars, invocation.__closure__, strict=True))
+        added = hook({option: cells[option].cell_contents for option in options})
+        return lambda args, kwargs: invocation(args, {**kwargs, **added})
+
+    method.__ray_invocation_decorator__ = decorate
 
 
 @_private_api

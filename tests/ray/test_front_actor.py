@@ -1,4 +1,4 @@
-"""`as_actor` behaves like a Ray actor, and applies each command once although Ray retries it."""
+"""`as_actor` behaves like a Ray actor, and applies each command once if Ray is told to retry it."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import math
 import os
 import pickle
 import signal
+import sys
 
 import msgspec
 import pytest
@@ -16,7 +17,6 @@ from ray.util import ActorPool
 import rayraft
 from rayraft.client.results import Packet
 from rayraft.gateway.protocol import Description, Target
-from rayraft.ray import front_retries
 from rayraft.ray.gateway import RayDirectory
 from tests.support import HANG_TIMEOUT
 
@@ -66,7 +66,7 @@ def test_actor_forwards_calls_once_across_its_own_restart(start_shared):
             return self.items
 
     handle = start_shared(Journal, "front-serial", nodes=1)
-    actor = rayraft.as_actor(handle, name="front-serial-actor")
+    actor = rayraft.as_actor(handle, name="front-serial-actor", max_task_retries=-1)
     assert ray.get([actor.append.remote(ray.put(item)) for item in range(50)]) == [*range(1, 51)]
     assert ray.get(ray.get_actor("front-serial-actor").receipt.remote(item=3)) == Receipt(3)
     with pytest.raises(Rejected):
@@ -95,31 +95,68 @@ def test_actor_forwards_calls_once_across_its_own_restart(start_shared):
             rayraft.as_actor(wrong)
 
 
-def test_waiting_calls_block_no_other_call_and_survive_a_restart_of_the_actor(start_shared):
+@pytest.fixture(scope="module")
+def mailbox(start_shared):
     class Mailbox:
         def __init__(self):
             self.items = []
 
         @rayraft.command
-        async def put(self, items):
-            self.items += items
+        async def put(self, item):
+            self.items.append(item)
 
         @rayraft.command(when=lambda self: self.items)
         async def take(self):
             return self.items.pop()
 
+        @rayraft.command
+        def take_all(self):
+            items = self.items
+            self.items = []
+            return items
+
         @rayraft.query(when=lambda self: self.items)
         def is_filled(self):
             return True
 
-    actor = rayraft.as_actor(start_shared(Mailbox, "front-waiting", nodes=1))
-    watchers, takes = [actor.is_filled.remote() for _ in range(1100)], [actor.take.remote() for _ in range(30)]
-    ray.get(actor.put.remote([*range(10)]))
-    ray.wait(takes, num_returns=10)
-    os.kill(pid_of(actor), signal.SIGKILL)
-    ray.get(actor.put.remote([*range(10, 31)]))
-    assert len(set(ray.get(takes))) == 30
-    assert all(ray.get(watchers))
+        @rayraft.command
+        def leave(self):
+            sys.exit(1)
+
+    return start_shared(Mailbox, "front-waiting", nodes=1)
+
+
+def test_by_default_calls_keep_their_order_and_are_not_retried(mailbox):
+    actor = rayraft.as_actor(mailbox)
+    pid = pid_of(actor)
+    with pytest.raises(rayraft.CommandFailed, match="SystemExit"):
+        ray.get(actor.leave.remote(), timeout=HANG_TIMEOUT)
+    assert pid_of(actor) == pid
+    with pytest.raises(rayraft.BadCall, match="front-waiting"):
+        actor.take.remote()
+
+    for item in range(50):
+        actor.put.remote(ray.put(item))
+    assert ray.get(actor.take_all.remote()) == [*range(50)]
+
+    os.kill(pid, signal.SIGSTOP)
+    unanswered = actor.put.remote("never")
+    os.kill(pid, signal.SIGKILL)
+    with pytest.raises(ray.exceptions.RayActorError):
+        ray.get(unanswered, timeout=HANG_TIMEOUT)
+    assert ray.get(actor.take_all.options(max_task_retries=-1).remote(), timeout=HANG_TIMEOUT) == []
+
+
+def test_waiting_queries_leave_a_thread_for_the_call_that_wakes_them(mailbox):
+    actor = rayraft.as_actor(mailbox, max_concurrency=3)
+    watchers = [actor.is_filled.remote() for _ in range(5)]
+    refused, waiting = ray.wait(watchers, num_returns=3, timeout=HANG_TIMEOUT)
+    for call in refused:
+        with pytest.raises(rayraft.Overloaded, match="max_concurrency"):
+            ray.get(call)
+    actor.put.remote("item")
+    assert ray.get(waiting, timeout=HANG_TIMEOUT) == [True, True]
+    assert mailbox.take() == "item"
 
 
 def test_calls_wait_for_a_stopped_group_and_fail_if_it_is_replaced(start_group, tmp_path):
@@ -181,17 +218,11 @@ def slot_actor(slot):
     return rayraft.as_actor(slot, name="front-slot-actor")
 
 
-def test_retry_exceptions_runs_the_command_again_but_not_forever(slot_actor):
-    assert ray.get(slot_actor.take.options(retry_exceptions=True).remote(1)) == 2
+def test_retry_exceptions_runs_the_command_again(slot_actor):
+    assert ray.get(slot_actor.take.options(retry_exceptions=True, max_task_retries=1).remote(1)) == 2
     with pytest.raises(KeyError):
         ray.get(slot_actor.take_patiently.remote(10))
     assert ray.get(slot_actor.take.remote(0)) == 3  # the decorator allows one retry
-
-    limits = {"MAX_FAILING_SECONDS": 0.0, "MAX_FAILURES": 2}
-    ray.get(slot_actor.__ray_call__.remote(lambda _: vars(front_retries).update(limits)))
-    with pytest.raises(KeyError, match="stopped retrying"):
-        ray.get(slot_actor.take.options(retry_exceptions=True).remote(math.inf), timeout=HANG_TIMEOUT)
-    assert ray.get(slot_actor.take.remote(0)) == 3
 
 
 def test_options_that_cannot_be_honored_are_refused_or_reported(slot, slot_actor, caplog):

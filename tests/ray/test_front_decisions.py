@@ -19,30 +19,19 @@ from rayraft.machine.user_class import unwrap_user_class
 from rayraft.machine.wire.requests import ACTOR_RULES
 from rayraft.ray import front_actor, front_retries
 from rayraft.ray.front_outages import WARN_AFTER_SECONDS, Outages
-from rayraft.ray.front_retries import MAX_FAILING_SECONDS, MAX_FAILURES, Retries
+from rayraft.ray.front_retries import RETRY_OPTIONS, Retries
 from rayraft.testing import Sandbox
 from tests.client.support import scenario_in_session
-from tests.support import until
 
 
-def test_only_an_exception_of_the_method_gives_a_retry_a_new_key(monkeypatch):
+def test_only_recent_exceptions_are_remembered(monkeypatch):
     monkeypatch.setattr(front_retries, "MAX_TASKS", 1)
     retries = Retries()
-    retries.record_failure("task", rayraft.CommandTimeout("it may still run"), 0.0)
-    assert retries.key("task") == "task"
-    retries.record_failure("task", KeyError(), 0.0)
+    retries.record_exception("task")
     assert retries.key("task") == "task/1"
-    retries.record_failure("other", KeyError(), 0.0)
+    retries.record_exception("other")
     assert retries.key("task") == "task"
     retries.check_invariants()
-
-
-def test_retries_end_only_when_they_are_both_many_and_old():
-    retries = Retries()
-    assert all(retries.record_failure("fast", KeyError(), 0.0) for _ in range(2 * MAX_FAILURES))
-    assert not retries.record_failure("fast", KeyError(), MAX_FAILING_SECONDS)
-    verdicts = [retries.record_failure("slow", KeyError(), 60.0 * minute) for minute in range(MAX_FAILURES)]
-    assert verdicts == [True] * (MAX_FAILURES - 1) + [False]
 
 
 def test_a_long_outage_is_reported_once_and_a_replaced_group_ends_the_calls(caplog):
@@ -73,6 +62,11 @@ class Buffer:
     def put(self, *items):
         self.items += items
         return len(self.items)
+
+    @rayraft.command
+    def put_and_raise(self, error):
+        self.items.append(None)
+        raise error
 
     @rayraft.command(when=lambda self, count: len(self.items) >= count)
     def take(self, count=1):
@@ -109,17 +103,16 @@ def test_a_guard_that_failed_on_rays_parameter_still_fails_in_old_logs(monkeypat
         guard.holds(cls(), *guard.normalize((0,), {}))
 
 
-def test_an_outdated_actor_and_a_low_max_concurrency_are_reported(buffer, caplog):
+def test_an_outdated_actor_is_reported(buffer, caplog):
     actor = SimpleNamespace(put=None, take=None)
-    front_actor._warn_of_differences(actor, group_of(buffer), {"max_concurrency": 4})
-    assert "max_concurrency=4" in caplog.text
-    assert "peek, take_at. Remove it with ray.kill" in caplog.text
+    front_actor._warn_of_missing_methods(actor, group_of(buffer))
+    assert "take_at. Remove it with ray.kill" in caplog.text
 
 
 @pytest.fixture
 def front(buffer, monkeypatch):
-    """The actor's object, as if Ray cancelled each task after its command was sent."""
-    context = SimpleNamespace(get_task_id=lambda: "task", is_canceled=lambda: True)
+    """The actor's object, to which every call is an attempt of the same task."""
+    context = SimpleNamespace(get_task_id=lambda: "task")
     monkeypatch.setattr(front_actor, "raise_if_cancelled", lambda: False)
     monkeypatch.setattr(ray, "get_runtime_context", lambda: context)
     monkeypatch.setattr(Outages, "run", lambda self: None)
@@ -129,43 +122,57 @@ def front(buffer, monkeypatch):
     return front_actor._Front(buffer)
 
 
-def test_the_result_of_a_cancelled_blocking_command_reaches_later_callers_as_a_warning(front, monkeypatch):
-    relayed = []
-    monkeypatch.setattr(front_actor, "warn_once", relayed.append)
-    front_actor._forwarder("put", concurrent=False)(front, "a")
-    assert pickle.loads(pickle.dumps(front_actor._Outcome().for_caller(["later"]))) == ["later"]
-    assert relayed == ["ray.cancel came too late to stop the command put(), and its caller did not get the outcome: 1"]
+def call(front, name, *args, **options):
+    """Call a method as Ray does, with these options."""
+    defaults = dict.fromkeys(["concurrency_group", *RETRY_OPTIONS])
+    added = front_actor._before_call("", defaults | options)
+    return front_actor._forwarder(name)(front, *args, **added)
 
 
-def test_the_outcome_of_an_interrupted_command_is_logged_and_it_is_applied_once(front, buffer, caplog):
-    attempt = front._method("put", 0.0)
-    put = attempt.method
-    interruptions = [ray.exceptions.TaskCancelledError()]
+def test_a_command_has_a_key_only_if_ray_may_retry_it(front):
+    assert [call(front, "put", "a") for _ in range(2)] == [1, 2]
+    assert [call(front, "put", "a", max_task_retries=1) for _ in range(2)] == [3, 3]
 
-    def interrupted(item):
-        result = put(item)
-        if interruptions:
-            raise interruptions.pop()
-        return result
 
-    attempt.method = interrupted
-    with pytest.raises(ray.exceptions.TaskCancelledError):
-        attempt("a")
-    until(lambda: "did not get the outcome: 1" in caplog.text)
+@pytest.mark.parametrize(("retry_exceptions", "runs"), [(False, 1), (True, 2)])
+def test_a_command_that_raised_runs_again_only_with_retry_exceptions(front, buffer, retry_exceptions, runs):
+    for _ in range(2):
+        with pytest.raises(KeyError):
+            call(front, "put_and_raise", KeyError(), max_task_retries=1, retry_exceptions=retry_exceptions)
+    assert buffer.put() == runs
+
+
+def test_a_retry_keeps_its_key_after_an_error_of_rayraft(front, buffer):
+    for _ in range(2):
+        with pytest.raises(rayraft.CommandFailed):
+            call(front, "put_and_raise", rayraft.CommandFailed("lost"), max_task_retries=1, retry_exceptions=True)
     assert buffer.put() == 1
 
 
-def test_the_result_of_a_cancelled_concurrent_command_is_logged_when_it_arrives(front, caplog):
-    async def cancel(s):
-        front._method = lambda name, _: front_actor._Attempt(front, name, SimpleNamespace(remote=s.note))
-        call = asyncio.ensure_future(front_actor._forwarder("put", concurrent=True)(front, "item"))
-        sent = await asyncio.to_thread(s.next)
-        call.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await call
-        sent.ok()
-        await asyncio.gather(*front._cancelled)
+@pytest.mark.parametrize("kind", [SystemExit, KeyboardInterrupt, GeneratorExit, asyncio.CancelledError])
+def test_no_exception_of_a_command_ends_the_actor(front, kind):
+    with pytest.raises(rayraft.CommandFailed, match=kind.__name__):
+        call(front, "put_and_raise", kind())
 
-    with scenario_in_session() as s:
-        asyncio.run(cancel(s))
-    assert "the command put(), and its caller did not get the outcome: 'item'" in caplog.text
+
+def test_the_actors_own_exit_is_not_caught():
+    with pytest.raises(SystemExit), front_actor._Outcome():
+        raise SystemExit(1)
+
+
+@pytest.mark.parametrize(("name", "threads"), [("take", 1), ("take", 10), ("peek", 1)])
+def test_a_call_that_cannot_wait_safely_is_refused_by_the_caller_and_by_the_actor(front, buffer, name, threads):
+    buffer.put("a", "b")
+    with pytest.raises(rayraft.BadCall, match=rf"rayraft\.connect\(.*\)\.{name}"):
+        front_actor._before_call(front_actor._refusal(group_of(buffer), name, threads), {})
+    with pytest.raises(rayraft.BadCall, match="was not sent"):
+        call(front_actor._Front(buffer, threads), name, 1)
+    assert buffer.take(2) == ["a", "b"]
+
+
+def test_a_warning_of_the_actor_reaches_later_callers(front, monkeypatch):
+    relayed = []
+    monkeypatch.setattr(front_actor, "warn_once", relayed.append)
+    front_actor.log.warning("the group is unavailable")
+    assert pickle.loads(pickle.dumps(call(front, "put", "a"))) == 1
+    assert relayed == ["the group is unavailable"]

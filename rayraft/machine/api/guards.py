@@ -10,14 +10,14 @@ from typing import Any
 
 from rayraft.errors import BadCall
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
-from rayraft.machine.api.coroutines import is_async, synchronous
+from rayraft.machine.api.coroutines import synchronous
 from rayraft.machine.api.decorators import RAY_TRACE_PARAMETER, Guard, Mark, guard_signatures, method_guard
 from rayraft.machine.calls import Raised
 from rayraft.machine.pickling.arguments import SealedArguments, sealed_arguments
 from rayraft.machine.wire.requests import ACTOR_RULES
 
 # Handles find such methods under these keys of the sealed arguments, which every version passes on unchanged.
-WAITING_METHODS_KEY, ASYNC_METHODS_KEY = "__rayraft_waiting__", "__rayraft_async__"
+WAITING_METHODS_KEY = "__rayraft_waiting__"
 NUM_RETURNS_KEY = "__rayraft_num_returns__"
 RAY_OPTIONS_KEY = "__rayraft_ray_options__"  # its keys hold the data, because a gateway's clients accept only booleans
 _RAY_OPTIONS = "num_returns", "max_task_retries", "retry_exceptions", "concurrency_group", "tensor_transport"
@@ -38,7 +38,6 @@ def call_metadata(cls: type, marks: Mapping[str, Mark]) -> SealedArguments:
     """Return what a handle must know about the methods: their sealed arguments, and how a Ray actor runs them."""
     kinds: dict[str, dict[int | str, Any]] = {
         WAITING_METHODS_KEY: {name: True for name, mark in marks.items() if method_guard(mark)},
-        ASYNC_METHODS_KEY: {name: True for name in marks if is_async(getattr(cls, name))},
         NUM_RETURNS_KEY: {name: count for name in marks if (count := _num_returns(getattr(cls, name)))},
         RAY_OPTIONS_KEY: {each: True for name in marks for each in _encode_ray_options(name, getattr(cls, name))},
     }
@@ -61,11 +60,6 @@ def ray_method_options(metadata: SealedArguments) -> list[tuple[str, str, int | 
     """Return the method, option and value for each argument of ``@ray.method``. Any but an integer is a repr."""
     counts = [(str(name), "num_returns", count) for name, count in metadata.get(NUM_RETURNS_KEY, {}).items()]
     return [*counts, *(tuple(json.loads(str(each))) for each in metadata.get(RAY_OPTIONS_KEY, ()))]
-
-
-def is_concurrent(metadata: SealedArguments) -> bool:
-    """Return whether the class has methods that would overlap in a plain Ray actor."""
-    return WAITING_METHODS_KEY in metadata or ASYNC_METHODS_KEY in metadata
 
 
 class MethodGuard:

@@ -1,4 +1,4 @@
-"""The callers of the eight actors. They use only Ray's API, and cannot tell a port from its original.
+"""The callers of the eight actors. They cannot tell a port from its original.
 
 Each is a generator that makes one round of calls and yields the answers. It keeps IDs, references and unanswered calls
 from one round to the next.
@@ -12,6 +12,7 @@ import pytest
 import ray
 from ray.util import ActorPool
 
+import rayraft
 from examples.parameter_server import compute_gradient
 from tests.support import HANG_TIMEOUT, until
 
@@ -19,10 +20,12 @@ INTERVAL_S = 0.2  # of the background loops
 
 
 def get(references):
-    return ray.get(references, timeout=HANG_TIMEOUT)
+    return rayraft.get(references, timeout=HANG_TIMEOUT)
 
 
 def is_pending(reference):
+    if isinstance(reference, rayraft.Result):
+        return not reference.done()
     return not ray.wait([reference], timeout=0)[0]
 
 
@@ -47,7 +50,7 @@ def rollout_queue(queue):
     while True:
         assert is_pending(waiting_consumer)
         asyncio.run(produce(itertools.islice(prompts, 3)))
-        batches = [waiting_consumer.future().result(HANG_TIMEOUT)]
+        batches = [get(waiting_consumer)]
 
         asyncio.run(produce(itertools.islice(prompts, 8)))
         waiting_producer = queue.put_sample.remote({"prompt": next(prompts)})

@@ -10,15 +10,17 @@ from tests.applications.actors.replay_buffer import ReplayBuffer
 from tests.applications.actors.session_store import SessionStore
 
 
-class Ordered(Deduplicator, LoadBalancer, ParameterServer, PrefixRouter, ReplayBuffer):
-    """Has no async or waiting methods, so its actor keeps each caller's order."""
+class Ordered(Deduplicator, LoadBalancer, ParameterServer, PrefixRouter, ReplayBuffer, SessionStore):
+    """Has no waiting methods, so callers reach it through `as_actor`."""
 
     def __init__(self):
         for base in Ordered.__bases__:
             base.__init__(self)
 
 
-class Concurrent(RateLimiter, RolloutQueue, SessionStore):
+class Concurrent(RateLimiter, RolloutQueue):
+    """Has waiting commands, so callers use its handle."""
+
     def __init__(self):
         for base in Concurrent.__bases__:
             base.__init__(self)

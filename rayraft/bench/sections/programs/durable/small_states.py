@@ -68,6 +68,10 @@ class ActorLoads:
         return bool(sum(ray.get([actor.tries.remote() for actor in actors])) == self.writes)
 
 
+def _concurrency(cls: type) -> int:
+    return CALLERS if issubclass(cls, AsyncBoard) else 1
+
+
 def small_states(plan: Plan, stage: ProgressDisplay) -> Results:
     sizes = (*WRITE_SIZES, QUERY_SIZE)
     with ExitStack() as stack:
@@ -75,14 +79,14 @@ def small_states(plan: Plan, stage: ProgressDisplay) -> Results:
         writers = [stack.enter_context(start_baseline_actor(Writer)) for _ in range(CALLERS)]
 
         def plain_actor(cls: type, size: int) -> Any:
-            threads = CALLERS if issubclass(cls, AsyncBoard) else 1
-            return stack.enter_context(start_baseline_actor(cls, size, threads=threads))
+            return stack.enter_context(start_baseline_actor(cls, size, threads=_concurrency(cls)))
 
         def durable_actor(cls: type, size: int) -> Any:
             return plain_actor(durable_subclass(cls, store.name, size), size)
 
         def front_actor(cls: type, size: int) -> Any:
-            actor = as_actor(stack.enter_context(plan.start_group(stage, cls, args=(size,))))
+            handle = stack.enter_context(plan.start_group(stage, cls, args=(size,)))
+            actor = as_actor(handle, max_concurrency=_concurrency(cls))
             stack.callback(ray.kill, actor)
             return actor
 
