@@ -124,6 +124,12 @@ NAMES = {
     "rayraft.ray.starting": ["start"],
     "rayraft.storage.backup": ["BackupHeader"],
 }
+# Names in the states of durable actors. The last release never loads a state that this version has saved.
+IN_DURABLE_STATES = {
+    "rayraft.ray.durable.reducers": ["load_method", "the_actor"],
+    "rayraft.ray.durable.references": ["load_constant", "load_reference"],
+    "rayraft.ray.durable.values": ["load_reference", "the_actor"],  # format 1
+}
 # Names that processes of two versions exchange during an upgrade: of actors, tasks, records and handles. And those that
 # the stored text of `KeyValue` imports, or that are stored without being in a sample.
 BETWEEN_VERSIONS = {
@@ -139,7 +145,6 @@ BETWEEN_VERSIONS = {
         "start_keeping",
     ],
     "rayraft.ray.durable.script_classes": ["ScriptClasses"],
-    "rayraft.ray.durable.values": ["load_reference", "the_actor"],
     "rayraft.archive.restoring": ["RestorePoint"],
     "rayraft.archive.source": ["ArchiveStatus"],
     "rayraft.client.leader": ["View"],
@@ -270,9 +275,10 @@ def test_list_of_pickled_names_to_preserve_matches_the_data_stored_by_older_rele
     assert found == listed, "stored groups name these, too: add them to NAMES"
 
 
-@pytest.mark.parametrize("module", NAMES)
+@pytest.mark.parametrize("module", NAMES | IN_DURABLE_STATES)
 def test_names_in_stored_pickles_are_still_importable(module: str) -> None:
-    missing = [name for name in NAMES[module] if not hasattr(importlib.import_module(module), name)]
+    names = (NAMES | IN_DURABLE_STATES)[module]
+    missing = [name for name in names if not hasattr(importlib.import_module(module), name)]
     assert not missing, (
         f"{', '.join(missing)} of {module}: the logs and snapshots of users name this, and do not open without it. "
         "Add a row to rayraft/formats/stored_names.py"
