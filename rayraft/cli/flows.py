@@ -22,7 +22,7 @@ from rayraft.cli.common import (
     subcommands,
 )
 from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOption, connected_coordinator
-from rayraft.cli.run_report import RunReport, RunRow, Wait, run_warning
+from rayraft.cli.run_report import RunReport, RunRow, Wait, run_status, run_warning
 from rayraft.client.handle import Handle
 from rayraft.errors import BadConfiguration
 from rayraft.machine.coordination.runs import DONE, FAILED
@@ -46,7 +46,7 @@ RunNameArgument = Annotated[
 
 
 def _require_existing_run(handle: Handle, run: str) -> Flow:
-    if not handle.runs(run, exact=True):
+    if run_status(handle, run) is None:
         raise BadConfiguration(f"there is no run {run!r}: see `rayraft flows list {handle.name}`")
     return Flow(handle, run)
 
@@ -183,6 +183,9 @@ def retry(
         int | None,
         typer.Option(metavar="NUMBER", min=1, help="Rerun this step and all later ones; see `rayraft flows steps`."),
     ] = None,
+    discard_messages: Annotated[
+        bool, flag("--discard-messages", help="With --step, do not deliver the messages of those steps again.")
+    ] = False,
     address: RayAddressOption = None,
     token_file: TokenFileOption = None,
     ca_file: CaFileOption = None,
@@ -192,7 +195,7 @@ def retry(
     Failed steps are rerun. Completed steps are not.
     """
     with connected_coordinator(name, address, token_file, ca_file) as handle:
-        if not _require_existing_run(handle, run).retry(step):
+        if not _require_existing_run(handle, run).retry(step, discard_messages=discard_messages):
             raise BadConfiguration(f"{run} is neither failed nor cancelled: nothing was changed")
         resumes_automatically = handle.runs(run, exact=True)[run]["kept"]
     typer.echo(f"{run} resumed" if resumes_automatically else f"{run} will resume when a client requests its result")
@@ -268,6 +271,9 @@ def forget(
     older_than: Annotated[
         float, typer.Option(metavar="DAYS", min=0, help="Only delete runs that finished at least DAYS days ago.")
     ] = 0.0,
+    discard_messages: Annotated[
+        bool, flag("--discard-messages", help="Do not keep the runs' messages for later runs with the same names.")
+    ] = False,
     address: RayAddressOption = None,
     token_file: TokenFileOption = None,
     ca_file: CaFileOption = None,
@@ -279,7 +285,7 @@ def forget(
     with connected_coordinator(name, address, token_file, ca_file) as handle:
         runs, age = Flows(handle), older_than * 86400
         before = time.time() - age
-        count = runs.forget(prefix, state=state or DONE, older_than=age)
+        count = runs.forget(prefix, state=state or DONE, older_than=age, discard_messages=discard_messages)
         left = runs.list(prefix, state=state or DONE)
         kept = [run for run, status in left if status["since"] <= before and not status["cleaning_up"]]
     typer.echo(

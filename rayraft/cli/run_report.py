@@ -18,6 +18,7 @@ from rayraft.machine.coordination.runs import (
     DONE,
     FAILED,
     LEFT,
+    NOT_BEGUN,
     RESTING,
     TIME_FORMAT,
     TIMED_OUT,
@@ -75,6 +76,12 @@ def waits_of(status: dict[str, Any]) -> list[Wait]:
     if status.get("cleaning_up") and not (waits or status["doing"]):
         return [Wait("its cleanup")]
     return waits
+
+
+def run_status(handle: Handle, name: str) -> dict[str, Any] | None:
+    """Return the stored status of a run. Return None if there is no such run, even if its mailbox remains."""
+    status: dict[str, Any] | None = handle.runs(name, exact=True).get(name)
+    return None if status is None or status["state"] == NOT_BEGUN else status
 
 
 def run_warning(status: dict[str, Any]) -> str:
@@ -145,7 +152,7 @@ class RunReport:
 
     def __init__(self, handle: Handle, name: str) -> None:
         """Raise BadConfiguration if the run does not exist."""
-        if (status := handle.runs(name, exact=True).get(name)) is None:
+        if (status := run_status(handle, name)) is None:
             raise BadConfiguration(f"there is no run {name!r}: see `rayraft flows list {handle.name}`")
         self._handle, self._name, self.status = handle, name, describe_pause(status)
         self._pending_attempts: list[Any] = []

@@ -36,13 +36,17 @@ def check_coordinator(handle: Handle) -> Handle:
         )
     # A handle can be older than the group's upgrade, for example if a workflow run has stored it.
     if not _accepts_required_command(handle):
-        raise WrongVersion(
-            f"{handle.name!r} runs a version of rayraft.Coordinator that is too old for this client. Upgrade it with "
-            f"`rayraft restart {handle.name}`, or if it runs your subclass, with "
-            f"`rayraft upgrade {handle.name} MODULE:CLASS`"
-        )
+        raise outdated_coordinator(handle, "is too old for this client")
     add_methods(handle, command_flags(marked_methods(Coordinator)))
     return handle
+
+
+def outdated_coordinator(handle: Handle, problem: str) -> WrongVersion:
+    return WrongVersion(
+        f"{handle.name!r} runs a version of rayraft.Coordinator that {problem}. Upgrade it with "
+        f"`rayraft restart {handle.name}`, or if it runs your subclass, with "
+        f"`rayraft upgrade {handle.name} MODULE:CLASS`"
+    )
 
 
 def _accepts_required_command(handle: Handle) -> bool:

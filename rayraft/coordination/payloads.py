@@ -59,7 +59,8 @@ def _former_keys(part: Any, classes: list[type]) -> list[Hashable]:
     return [part_key(part, dict(zip(classes, names, strict=True)).__getitem__) for names in namings]
 
 
-def _decode(coordinator: Handle, frozen: Any, key: Hashable = None) -> Any:
+def decode_value(coordinator: Handle, frozen: Any, key: Hashable = None) -> Any:
+    """Return a value that the coordinator has kept pickled, or an `UnreadableValue`."""
     other = client_of(coordinator).other_python
     try:
         return unwrap_result(frozen if other is None else other.safe_result("the value", frozen))
@@ -73,7 +74,10 @@ def list_failures(
     """Return `Coordinator.failed`, with an `UnreadableValue` for each value that cannot be unpickled."""
     listing = yield LazyCall(check_coordinator(coordinator).sealed_failures, prefix, limit, values)
     return {
-        place: [[_decode(coordinator, id, key), _decode(coordinator, value), *rest] for key, id, value, *rest in rows]
+        place: [
+            [decode_value(coordinator, id, key), decode_value(coordinator, value), *rest]
+            for key, id, value, *rest in rows
+        ]
         for place, rows in listing.items()
     }
 
@@ -83,7 +87,7 @@ def read_overview(coordinator: Handle) -> dict[str, dict[str, Any]]:
     overview: dict[str, dict[str, Any]] = check_coordinator(coordinator).sealed_overview()
     for summary in overview.values():
         for holder in summary.get("holding", ()):
-            holder["value"] = _decode(coordinator, holder["value"])
+            holder["value"] = decode_value(coordinator, holder["value"])
     return overview
 
 

@@ -54,7 +54,6 @@ MOVED = {
     "coordination.patches": "workflows.patches",
     "coordination.paused": "workflows.paused_runs",
     "coordination.pauses": "workflows.waits",
-    "coordination.removed_jobs": "workflows.removed_jobs",
     "coordination.replay.activity": "workflows.engine.activity",
     "coordination.replay.attempts": "workflows.engine.attempts",
     "coordination.replay.attributes": "workflows.values.attributes",

@@ -32,10 +32,11 @@ from rayraft.client.waiting import (
 )
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.coordinator_check import check_coordinator
+from rayraft.coordination.payloads import decode_value
 from rayraft.coordination.primitive import Primitive, check_delay, check_timeout
 from rayraft.errors import BadCall, FlowStopped, FlowTimeout, LockLost, RayraftError
+from rayraft.machine.calls import Pickled
 from rayraft.machine.coordination.flows import DEATHS
-from rayraft.machine.coordination.holdings import FINISHED, HOLDING, removals
 from rayraft.machine.coordination.pools import CLOSED, SHARED_POOL
 from rayraft.machine.coordination.runs import (
     ARGUMENTS,
@@ -44,7 +45,6 @@ from rayraft.machine.coordination.runs import (
     DONE,
     FAILED,
     INTERNAL,
-    MAIL,
     NO_MODULES,
     NO_STORED_CODE,
     RUNS,
@@ -62,6 +62,7 @@ from rayraft.machine.pickling.arguments import pickle_value
 from rayraft.machine.pickling.portable import find_code, load_with_stubs
 from rayraft.machine.pickling.unpickling import loads_result
 from rayraft.util.parameters import RUN_TIMEOUT, Duration, normalize_arguments
+from rayraft.workflows.deletion import check_deletion, report_deletion, warn_of_lost_jobs
 from rayraft.workflows.effects.children import (
     ChildResult,
     ParentCall,
@@ -77,7 +78,6 @@ from rayraft.workflows.engine.runtime import backend_for, workflow_runtime
 from rayraft.workflows.engine.worker import ContinueAsNew, acquire_run, execute_run
 from rayraft.workflows.outcomes import Outcome, check_size, remove_files, spilled_files, with_remote_traceback
 from rayraft.workflows.paused_runs import resume_paused
-from rayraft.workflows.removed_jobs import report_removed_jobs, warn_of_removed_jobs
 from rayraft.workflows.run_calls import RunCalls
 from rayraft.workflows.values.call_identity import NO_RECEIVER, WITH_ENUM_NAMES, Receiver, call_hash, stable_content
 from rayraft.workflows.values.classes import Classes
@@ -525,24 +525,25 @@ class Flow(Primitive):
     def send(self, message: Any) -> WaitGenerator[None]:
         """Send a message to the run. The message is queued until the workflow calls `rayraft.receive`.
 
-        If the run ends first, its `status` counts the message under ``unread_messages``.
+        If the run ends first, its `status` lists the message under ``messages``.
         """
         scope = CURRENT_WORKFLOW_SCOPE.get()
         data = scope.run.classes.dumps(message, portable=True) if isinstance(scope, Branch) else pickle_value(message)
         check_size(self._coordinator, "the message", data)
+        is_schedule = self.name.startswith(RUN_PREFIX)
         rejection = BadCall(
-            f"cannot deliver the message: the run {self.name!r} has not started or has already finished"
+            f"cannot deliver the message: {self.name!r} is a schedule, which reads none. Send it to the run of a tick"
+            if is_schedule
+            else f"cannot deliver the message: the run {self.name!r} has not started or has already finished"
         )
 
         def sending() -> WaitGenerator[None]:
             other = other_python_of(self._coordinator)
             portable = data if other is None else other.check_pickle("the message", data)
-            if not (yield LazyCall(self._coordinator.send_to_run, self.name, portable)):
+            if is_schedule or not (yield LazyCall(self._coordinator.send_to_run, self.name, portable)):
                 raise rejection
 
         group = check_coordinator(self._coordinator)
-        if self.name.startswith(RUN_PREFIX):
-            log.warning("the message to %r is discarded, because a schedule reads none: send it to a run", self.name)
         if isinstance(scope, Branch) and is_same_group(scope.run.coordinator, group):
             yield from send_from_run(scope, self, data, rejection)
         else:
@@ -567,10 +568,12 @@ class Flow(Primitive):
         `result`), ``resting`` (without a process, until a wait ends), ``done``, ``failed``, ``cancelled`` and ``not
         begun``. ``cleaning_up`` indicates that a cancelled run is still executing. An unfinished run that
         `rayraft.restore` has copied from an archive also has ``paused``, with the reason, until `retry` or
-        `Flows.resume` resumes it.
+        `Flows.resume` resumes it. A run that has ended or was deleted with unread messages has them in ``messages``.
         """
         scope = CURRENT_WORKFLOW_SCOPE.get()
         status: dict[str, Any] = yield from perform_recorded_operation(self, "status", self._status, has_effect=False)
+        if messages := status.get("messages"):
+            status = status | {"messages": [decode_value(self._coordinator, Pickled(each)) for each in messages]}
         if isinstance(scope, Branch) and status["state"] in (FAILED, CANCELLED):
             scope.run.failures.polled_runs.add(self.name)
         return status
@@ -584,8 +587,8 @@ class Flow(Primitive):
         """Cancel the run and its children. Return False if the run is already done or cancelled.
 
         `asyncio.CancelledError` is raised in the workflow at its next step or wait. The workflow may then run steps to
-        clean up. If it returns without another step or wait, the run is done. If the cleanup has failed, calling this
-        again retries it, and returns True.
+        clean up. If it returns without another step or wait, the run is done. Otherwise the jobs that it got with
+        `Queue.get` return to their queues. If the cleanup has failed, calling this again retries it, and returns True.
         """
         return (yield from perform_recorded_operation(self, "cancel", partial(self._cancel, cleanup=True)))  # type: ignore[no-any-return]
 
@@ -597,27 +600,28 @@ class Flow(Primitive):
     def _cancel(self, *, cleanup: bool) -> WaitGenerator[bool]:
         cancelled = yield from RunCalls(self._coordinator).cancel(self.name, cleanup)
         yield from self._restore_workers()
-        if cancelled:
-            yield from report_removed_jobs(self._coordinator, self.name)
         return cancelled
 
     @sync_and_async
-    def retry(self, step: int | None = None) -> WaitGenerator[bool]:
+    def retry(self, step: int | None = None, *, discard_messages: bool = False) -> WaitGenerator[bool]:
         """Resume a failed, cancelled or paused run. For any other run, change nothing and return False.
 
         Failed steps are repeated, but completed steps are not. If ``step`` is a step number from `rayraft flows steps`,
-        that step and all later ones are repeated. The children that they created are deleted, and the messages that the
-        run received from then on are discarded. This raises BadCall while such a child is unfinished, or a cleanup is
-        pending.
+        that step and all later ones are repeated. The children that they created are deleted, the jobs that they took
+        return to their queues, and the run receives their messages again, unless ``discard_messages`` is set. This
+        raises BadCall while such a child is unfinished, or a cleanup is pending.
         """
         if step is not None and (type(step) is not int or step < 1):
             raise BadCall(f"step must be a positive integer, as shown by `rayraft flows steps`, not {step!r}")
-        return (yield from perform_recorded_operation(self, "retry", partial(self._retry, step)))  # type: ignore[no-any-return]
+        if discard_messages and step is None:
+            raise BadCall("discard_messages needs a step: pass the number of the receive() from `rayraft flows steps`")
+        retrying = partial(self._retry, step, discard_messages)
+        return (yield from perform_recorded_operation(self, "retry", retrying))  # type: ignore[no-any-return]
 
-    def _retry(self, step: int | None) -> WaitGenerator[bool]:
+    def _retry(self, step: int | None, discards_messages: bool) -> WaitGenerator[bool]:
         group = self._coordinator
         if step is not None:
-            retried: int = yield from self._rewind(step)
+            retried: int = yield from self._rewind(step, discards_messages)
         else:
             is_paused = "paused" in (yield from self._status())
             resumed = is_paused and (yield from resume_paused(group, self.name, exact=True))
@@ -625,7 +629,7 @@ class Flow(Primitive):
         yield from self._restore_workers()
         return bool(retried)
 
-    def _rewind(self, step: int) -> WaitGenerator[bool]:
+    def _rewind(self, step: int, discards_messages: bool) -> WaitGenerator[bool]:
         group, status, history = self._coordinator, (yield from self._status()), (yield from self._history())
         if status["state"] in (DONE, "working", "not begun"):
             raise BadCall(f"cannot rewind the run {self.name!r} to step {step}: it is {status['state']}")
@@ -636,43 +640,39 @@ class Flow(Primitive):
             raise BadCall(
                 f"the run {self.name!r} has no step {step}: `rayraft flows steps` lists its {status['steps']} steps"
             )
-        rewound = yield from RunCalls(group).rewind(self.name, keep_count)
-        if rewound and (messages := sum(key.startswith(MAIL) for key, _ in history[keep_count:])):
-            log.warning(
-                "rewinding %r discarded %d message(s) that it had received: send them again", self.name, messages
-            )
-        if rewound and (jobs := _finished_jobs(dict(history[keep_count:]))):
-            log.warning(
-                "rewinding %r does not return the %d job(s) that it had finished or removed with get(), from %s: put "
-                "them again if they are still needed",
-                self.name,
-                len(jobs),
-                ", ".join(sorted({*jobs})),
-            )
+        dropped = dict(history[keep_count:])
+        discards = check_deletion(group, self.name, status, dropped, discards_messages=discards_messages)
+        rewound = yield from RunCalls(group).rewind(self.name, keep_count, discards)
+        if rewound:
+            warn_of_lost_jobs(self.name, status, dict(history), keep_count)
         needed = spilled_files(entry[3] for _, entry in history[:keep_count])
         remove_files({*spilled_files(entry[3] for _, entry in history[keep_count:])} - {*needed} if rewound else ())
         return rewound
 
     @sync_and_async
-    def forget(self) -> WaitGenerator[bool]:
+    def forget(self, *, discard_messages: bool = False) -> WaitGenerator[bool]:
         """Delete the run so that its name can be reused.
+
+        Unless the run is done, the jobs that it got with `Queue.get` return to their queues, and the messages that it
+        received count as unread again. The next run of this name receives the unread messages. ``discard_messages``
+        deletes them instead, even if the run was deleted before.
 
         Return False if the run is unknown or executing, if it is a child that is cleaning up, or if another run that is
         not done has it as a child. Any other unfinished run is deleted without its cleanup, with a warning.
         """
-        forgetting = partial(self._forget, current_run_name())
+        forgetting = partial(self._forget, current_run_name(), discard_messages)
         forgotten: bool = yield from perform_recorded_operation(self, "forget", forgetting)
         self._is_started &= not forgotten
         return forgotten
 
-    def _forget(self, caller: str) -> WaitGenerator[bool]:
+    def _forget(self, caller: str, discards_messages: bool) -> WaitGenerator[bool]:
         history = dict((yield from self._history()))
         files = spilled_files(entry[3] for entry in history.values())
         status = yield from self._status()
-        response = yield from RunCalls(self._coordinator).delete(self.name, caller)
+        discards = check_deletion(self._coordinator, self.name, status, history, discards_messages=discards_messages)
+        response = yield from RunCalls(self._coordinator).delete(self.name, caller, discards)
         if response is True:
-            warn_of_deleted_work(self.name, status)
-            warn_of_removed_jobs(self.name, removals(history), is_deleted=True)
+            report_deletion(self.name, status, history, keeps_messages=not discards_messages)
         if isinstance(response, str):
             log.warning(
                 f"the run {self.name!r} is kept, because {response!r} may still need its result. Forget that run "
@@ -686,20 +686,6 @@ class Flow(Primitive):
         while (page := (yield LazyCall(self._coordinator.run, self.name, len(history)))) and page[-1]:
             history += page[-1]
         return history
-
-
-def _finished_jobs(entries: dict[str, Step]) -> list[str]:
-    """Return the calls among ``entries`` that took a job which the run has acknowledged since."""
-    return [step[0] for key, step in entries.items() if (end := entries.get(HOLDING + key)) and end[3] == FINISHED]
-
-
-def warn_of_deleted_work(name: str, status: dict[str, Any]) -> None:
-    if status.get("cleaning_up") or (status.get("steps") and status["state"] not in (DONE, FAILED, CANCELLED)):
-        log.warning(
-            "the run %r was deleted without its cleanup: to run that, cancel() and wait for result() first", name
-        )
-    if unread := status.get("unread_messages"):
-        log.warning("the run %r was deleted with %d unread message(s)", name, unread)
 
 
 class ChildFlow:

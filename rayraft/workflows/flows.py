@@ -10,17 +10,16 @@ from rayraft.client.handle import Handle, other_python_of
 from rayraft.client.waiting import wait
 from rayraft.errors import BadCall
 from rayraft.formats.api_names import CURRENT_RUN_STATE_NAMES
-from rayraft.machine.coordination.holdings import removals
 from rayraft.machine.coordination.runs import CANCELLED, DONE, FAILED, LEFT, RESTING, RUNS, WAITING, WORKING
 from rayraft.machine.coordination.schedules import RUN_PREFIX
 from rayraft.machine.paused_runs import describe_pause
 from rayraft.util.parameters import Duration, logged_duration
+from rayraft.workflows.deletion import check_deletion, report_deletion
 from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, Branch, current_run_name
 from rayraft.workflows.engine.runtime import backend_for
-from rayraft.workflows.flow import Flow, warn_of_deleted_work
+from rayraft.workflows.flow import Flow
 from rayraft.workflows.outcomes import remove_files, spilled_files
 from rayraft.workflows.paused_runs import resume_paused
-from rayraft.workflows.removed_jobs import warn_of_removed_jobs
 from rayraft.workflows.run_calls import RunCalls
 from rayraft.workflows.run_upgrade import RunUpgrade
 
@@ -107,15 +106,19 @@ class Flows:
         runs = self.list(prefix, state=[state for state in STATES if state != DONE])
         return RunUpgrade(group, function, prefix).apply(name for name, _ in runs if not name.startswith(RUN_PREFIX))
 
-    def forget(self, prefix: str = "", *, state: States = DONE, older_than: Duration = 0) -> int:
+    def forget(
+        self, prefix: str = "", *, state: States = DONE, older_than: Duration = 0, discard_messages: bool = False
+    ) -> int:
         """Delete finished runs, by default those that succeeded, and return how many were deleted.
 
-        Their names can then be reused. A child is kept while its parent may still need it.
+        Their names can then be reused. A child is kept while its parent may still need it. Each run's messages
+        and jobs are given back, as by `Flow.forget`.
 
         Args:
             prefix: Delete only runs whose names start with this prefix.
             state: ``"done"``, ``"failed"``, ``"cancelled"``, or several of these.
             older_than: Delete only runs that finished at least this many seconds ago.
+            discard_messages: Delete the runs' messages too.
         """
         group, age = self._coordinator, logged_duration(0).check("older_than", older_than)
         before, count = backend_for(group).now() - age, 0
@@ -128,21 +131,25 @@ class Flows:
                 }
                 for each in FINISHED_STATES:
                     statuses = {name: run for name, run in old.items() if run["state"] == each}
-                    deleted += (forgotten := self._forget(statuses, each))
+                    deleted += (forgotten := self._forget(statuses, each, discard_messages))
                     kept += len(statuses) - forgotten
             count, is_final = count + deleted, not (deleted and kept and {*states} != {DONE})
         return count
 
-    def _forget(self, statuses: dict[str, dict[str, Any]], state: str) -> int:
+    def _forget(self, statuses: dict[str, dict[str, Any]], state: str, discards_messages: bool) -> int:
         """Delete runs unless their state has changed. Those that may have spilled files or messages go one by one."""
         group, count = self._coordinator, 0
-        separate = {name: run for name, run in statuses.items() if run["steps"] or run.get("unread_messages")}
+        separate = {
+            name: run
+            for name, run in statuses.items()
+            if run["steps"] or run.get("history_bytes") or run.get("unread_messages")
+        }
         for name, status in separate.items():
             history = dict(wait(Flow(group, name)._history()))
-            count += (forgotten := RunCalls(group).delete_many([name], state, current_run_name()))
+            discards = check_deletion(group, name, status, history, discards_messages=discards_messages)
+            count += (forgotten := RunCalls(group).delete_many([name], state, current_run_name(), discards))
             if forgotten:
-                warn_of_deleted_work(name, status)
-                warn_of_removed_jobs(name, removals(history), is_deleted=True)
+                report_deletion(name, status, history, keeps_messages=not discards_messages)
                 remove_files(spilled_files(entry[3] for entry in history.values()))
         names = [name for name in statuses if name not in separate]
         return count + (RunCalls(group).delete_many(names, state, current_run_name()) if names else 0)

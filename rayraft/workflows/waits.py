@@ -110,7 +110,9 @@ def receive(timeout: Duration | datetime | None = None) -> WaitGenerator[Any]:
         run.recorder.start(claim.key, WAIT, _receive(claim, until, timeout))
     run.suspender.waits[claim.key] = Suspension(until, awaits_message=True)
     try:
-        return (yield result)
+        message = yield result
+        inbox.note_delivery(claim, message)
+        return message
     except BaseException:
         if result.outcome is None:
             inbox.withdraw(claim.key)

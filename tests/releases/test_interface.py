@@ -23,6 +23,7 @@ REMOVED = [
     "rayraft.Cluster.skip_command() does not take although_answered any longer",
     "rayraft.Cluster.skip_command() does not take without_absent any longer",
     "rayraft.Cluster.upgrade() does not take without_absent any longer",
+    "rayraft.Coordinator.removed_jobs is gone",
     "rayraft.Job.give_back is gone",
     "rayraft.Part.give_back is gone",
     "rayraft.after_end is gone",

@@ -443,7 +443,7 @@ def test_waiting_on_several_runs_raises_the_first_runs_error_without_waiting_for
         rayraft.wait(runs)
 
 
-def test_a_rewind_reports_the_messages_that_it_discards(coord: Handle, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_rewind_discards_messages_if_asked_to(coord: Handle) -> None:
     def parse() -> int:
         do("ask")
         return int(rayraft.receive())
@@ -451,8 +451,7 @@ def test_a_rewind_reports_the_messages_that_it_discards(coord: Handle, caplog: p
     run = Flow(coord, "parse", parse).start()
     run.send("one")
     drain(coord)
-    assert run.retry(step=1)
-    assert "discarded 1 message(s)" in caplog.text
+    assert run.retry(step=1, discard_messages=True)
     run.send("1")
     drain(coord)
     assert run.result() == 1

@@ -107,7 +107,7 @@ class World:
                 scheduler = replace(scheduler, created=stored.created)
             run = Flow(self.coord, schedule._run.name, scheduler).start()
             if is_update:
-                run.send(self.now())
+                assert self.coord.send_to_run(run.name, pickle.dumps(self.now()))
 
         with patch.object(Schedule, "_set_timer", start_scheduler):
             yield

@@ -134,6 +134,13 @@ class Parenting(Scheduling):
         run = self.runs[name]
         return [each for each in run.dependents if each == run.parent or self.runs[each].children[name] is not None]
 
+    def _lineage(self, name: str) -> set[str]:
+        """Return a run and the runs that have created it, directly or not."""
+        lineage = [name]
+        for member in lineage:  # grows during iteration
+            lineage += [each for each in self._creators(member) if each not in lineage]
+        return {*lineage}
+
     # --- cleanup that a rewind would skip -----------------------------------------------------------------------------
 
     def _created_since(self, name: str, entries: int) -> list[str]:

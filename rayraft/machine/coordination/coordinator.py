@@ -12,7 +12,7 @@ from rayraft.machine.api.context import after, cancel, emit, now, on_process_exi
 from rayraft.machine.api.decorators import command, marked_methods, query
 from rayraft.machine.calls import freeze_result
 from rayraft.machine.coordination.barriers import BarrierState, LatchState
-from rayraft.machine.coordination.holdings import RUN_OWNER, RunTickets, removals
+from rayraft.machine.coordination.holdings import RUN_OWNER, RunTickets
 from rayraft.machine.coordination.ledgers import SHARED, Ledger
 from rayraft.machine.coordination.locks import LockRequest, LockState
 from rayraft.machine.coordination.part_keys import part_key
@@ -733,15 +733,6 @@ class Coordinator(HandleMembers):
             return False
         return getattr(self, method)(name, ticket, *args)
 
-    @query
-    def removed_jobs(self, name: str) -> dict[str, dict[str, int]]:
-        """Return the `removals` of a canceled run and of its canceled descendants, by run."""
-        flows = self._places.get(RUNS)
-        if not isinstance(flows, Workflows) or name not in flows.runs:
-            return {}
-        family = (each for each in flows._family([name], flows._children) if flows.runs[each].cancel)
-        return {each: counts for each in family if (counts := removals(flows.runs[each].steps))}
-
     @command
     def end_run(
         self,
@@ -773,7 +764,7 @@ class Coordinator(HandleMembers):
         """Send a message and record it in the sender's history, atomically. Return None if it is undeliverable."""
         flows = self._flows()
         if ticket in flows.taken and key not in flows.runs[flows.taken[ticket]].steps:
-            if not flows.send(run, message, self):
+            if not flows.send_from(flows.taken[ticket], run, message, self):
                 return self._settled(None)
             flows.record(ticket, key, call, mark, True, data)
         return self._settled(ticket in flows.taken)
@@ -807,9 +798,9 @@ class Coordinator(HandleMembers):
         self._settled(self._flows().cancel(run, True, self, TIMED_OUT))
 
     @command
-    def rewind_run(self, run: str, entries: int) -> bool:
+    def rewind_run(self, run: str, entries: int, discards_messages: bool = False) -> bool:
         """Retry a failed or canceled run, keeping only its first history entries. Other runs are unaffected."""
-        return self._settled(self._flows().rewind(run, entries, self))
+        return self._settled(self._flows().rewind(run, entries, self, discards_messages))
 
     @query
     def rewind_blockers(self, run: str, entries: int) -> list[str]:
@@ -818,20 +809,21 @@ class Coordinator(HandleMembers):
         return flows.rewind_blockers(run, entries) if isinstance(flows, Workflows) and run in flows.runs else []
 
     @command
-    def forget_runs(self, runs: Sequence[str], state: str, caller: str = "") -> int:
+    def forget_runs(self, runs: Sequence[str], state: str, caller: str = "", discards_messages: bool = False) -> int:
         """Delete those of ``runs`` that are in ``state``, unless a run other than ``caller`` needs them.
 
         Return how many were deleted.
         """
         flows = self._flows()
         unneeded = (run for run in runs if flows.is_in(run, [state]) and not flows.needed_by(run, caller))
-        return self._settled(sum(flows.forget(run, None, self) for run in unneeded))
+        return self._settled(sum(flows.delete(run, self, discards_messages) for run in unneeded))
 
     @command
-    def delete_run(self, run: str, caller: str) -> bool | str:
+    def delete_run(self, run: str, caller: str, discards_messages: bool = False) -> bool | str:
         """Like `forget_run`, but if a run other than ``caller`` needs the run, keep it and return that run's name."""
         flows = self._flows()
-        return self._settled((run in flows.runs and flows.needed_by(run, caller)) or flows.forget(run, None, self))
+        dependent = flows.needed_by(run, caller) if run in flows.runs else ""
+        return self._settled(dependent or flows.delete(run, self, discards_messages))
 
     @command
     def retain_runs(self, seconds: float | None) -> None:
@@ -907,7 +899,8 @@ class Coordinator(HandleMembers):
         if not isinstance(flows, Workflows):
             return {}
         if exact:
-            return {prefix: flows.status(prefix)} if prefix in flows.runs else {}
+            status = flows.inspect(prefix)
+            return {} if status is None else {prefix: status}
         return {run: flows.status(run) for run in [run for run in flows.runs if run.startswith(prefix)][-limit:]}
 
     @query

@@ -393,7 +393,10 @@ class Scheduling(Pooling, dict=True):
     def end(
         self, ticket: str, well: bool, data: bytes, error: str, again: tuple[Sequence[str], bool], coord: Coordinator
     ) -> bool:
-        """Record a run's outcome. ``again`` lists the steps to repeat if a failed run is retried."""
+        """Record a run's outcome. ``again`` lists the steps to repeat if a failed run is retried.
+
+        For a run that has succeeded, it lists the messages that a `receive` call got, but the workflow never saw.
+        """
         if ticket not in self.taken:
             return False
         if not well:
@@ -404,17 +407,17 @@ class Scheduling(Pooling, dict=True):
         run.again = again
         if well:
             self.failures.pop(name, None)
-            run.unread = run.count_unread()
+            run.mail, run.again = run.unread_mail(again[0]), ((), True)
+            run.consume_inputs()
             run.steps, run.internal, run.size, run.attempts = {}, 0, 0, {}
-            run.mail, run.code, run.former, run.modules = [], b"", b"", ()
+            run.code, run.former, run.modules = b"", b"", ()
             self._assign(name, SHARED_POOL)
         self._conclude(name, DONE if well else FAILED, data, coord)
         return True
 
     def _conclude(self, name: str, state: str, outcome: bytes, coord: Coordinator) -> None:
         self.runs[name].outcome = state, outcome
-        if state != DONE:  # otherwise `end` has counted and discarded them
-            self.runs[name].unread = self.runs[name].count_unread()
+        self.runs[name].unread = len(self.runs[name].unread_mail())
         for ticket in [*self.runs[name].askers]:
             self._dismiss(ticket, False, coord)
 
@@ -565,6 +568,7 @@ class Scheduling(Pooling, dict=True):
             "error": error,
             "until": run.until if name in self.resting else None,
             "unread_messages": run.unread_messages,
+            "returnable_jobs": len(run.jobs),
             "kept": run.kept,
             "environment": self.pool_of(name),
             "environment_replaced": name in self.displaced,

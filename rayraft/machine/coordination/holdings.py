@@ -7,11 +7,12 @@ a holding ends, the same command adds an end record to the history.
 from __future__ import annotations
 
 from bisect import bisect
-from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Collection, Hashable, Sequence
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from rayraft.machine.api.context import emit, now
 from rayraft.machine.coordination.places import process_of
+from rayraft.machine.coordination.queues import Job, QueueState
 
 if TYPE_CHECKING:
     from rayraft.machine.coordination.coordinator import Coordinator
@@ -71,13 +72,13 @@ def reenters_lock(steps: dict[str, Step], dropped: Collection[str]) -> bool:
     return any(step[0].startswith(_ACQUISITION) and HOLDING + key not in kept for key, step in kept.items())
 
 
-def removals(steps: dict[str, Step]) -> dict[str, int]:
-    """Count the jobs that a history has removed with `Queue.get`, by call. Only the history has their values."""
-    counts: dict[str, int] = {}
-    for key, (call, *_) in steps.items():
-        if call.startswith(REMOVAL) and (end := steps.get(HOLDING + key)) and end[3] == FINISHED:
-            counts[call] = counts.get(call, 0) + 1
-    return counts
+class KeptJob(NamedTuple):
+    """A job that an unfinished run has removed from its queue. The run keeps it, so that it can give it back."""
+
+    place: str
+    is_acknowledged: bool  # whether the workflow has reported it as done, which `Queue.get` does not
+    id: Hashable
+    job: Job
 
 
 class RunTickets:
@@ -85,6 +86,7 @@ class RunTickets:
 
     1. ``Run.requests`` lists exactly the run's waiting tickets.
     2. A finished run has no tickets.
+    3. A run that is done keeps no jobs.
     """
 
     def __init__(self, flows: Workflows, name: str, coord: Coordinator) -> None:
@@ -110,7 +112,7 @@ class RunTickets:
         else:
             self._put_back(key)  # an edit has changed the request
             if job:
-                response = coord.retake(place, ticket, command, job, args)
+                response = coord.retake(place, ticket, command, [self._run.returned.get(key, job[0])], args)
             else:
                 response = getattr(coord, command)(place, ticket, *args)
         if response is None and not wait:
@@ -123,8 +125,45 @@ class RunTickets:
     def release(self, key: str, end: bytes, command: str, args: Sequence[Any], where: str = "") -> bytes:
         """End a request with ``command``, and return the data of its end record. Its call ends with ``where``."""
         self._run.requests.pop(key, None)
+        if command == "finish":
+            self._keep_job(key)
         getattr(self._coord, command)(run_ticket(self._name, key), *args)
         return self._record_end(key, LOST if end != WITHDRAWN and self._is_lost(key) else end, where)
+
+    def _keep_job(self, key: str) -> None:
+        ticket = run_ticket(self._name, key)
+        place = self._coord._where(ticket)
+        queue = self._coord._places.get(place)
+        if isinstance(queue, QueueState) and ticket in queue.taken and key in self._run.steps:
+            is_acknowledged = not self._run.steps[key][0].startswith(REMOVAL)
+            self._run.jobs[key] = tuple(KeptJob(place, is_acknowledged, *queue.copy_of(ticket)))
+            self._run.returned.pop(key, None)
+
+    def return_dropped_jobs(self, *, acknowledged: bool = False) -> None:
+        """Requeue the jobs whose requests have left the history. Only a rewind repeats ``acknowledged`` ones."""
+        self._return_jobs([key for key in self._run.jobs if key not in self._run.steps], acknowledged)
+
+    def return_removed_jobs(self) -> None:
+        """Requeue the jobs from `Queue.get`. Without their end records, a retry has to take them again."""
+        run = self._run
+        if keys := [key for key, kept in run.jobs.items() if not KeptJob(*kept).is_acknowledged]:
+            records = {HOLDING + key for key in keys}
+            run.returned |= self._return_jobs(keys, False)
+            run.replace_steps({key: step for key, step in run.steps.items() if key not in records})
+
+    def _return_jobs(self, keys: Sequence[str], acknowledged: bool) -> dict[str, Hashable]:
+        """Let go of these jobs. Return the IDs of those that are requeued, by key."""
+        by_queue: dict[str, dict[str, tuple[Hashable, Job]]] = {}
+        for key in keys:
+            kept = KeptJob(*self._run.jobs.pop(key))
+            if acknowledged or not kept.is_acknowledged:
+                by_queue.setdefault(kept.place, {})[key] = kept.id, kept.job
+        ids: dict[str, Hashable] = {}
+        for place, copies in by_queue.items():
+            restored = self._coord._place(place, QueueState).restore([*copies.values()], self._coord)
+            ids.update(zip(copies, restored, strict=True))
+            self._coord._settle(place)
+        return ids
 
     def _is_lost(self, key: str) -> bool:
         return HOLDING + key + _LOSS in self._run.steps
@@ -183,3 +222,4 @@ class RunTickets:
         waiting = {key for key in self._keys() if run_ticket(self._name, key) not in answered}
         assert self._run.requests.keys() == waiting, "1: the run knows what it waits for"
         assert self._run.outcome is None or not self._keys(), "2: a finished run holds nothing"
+        assert self._run.code or not self._run.jobs, "3: a run that is done has consumed its jobs"

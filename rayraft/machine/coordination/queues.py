@@ -206,6 +206,32 @@ class QueueState(Retrying):
         self._hand_out(coord)
         self._admit(coord)
 
+    def copy_of(self, ticket: str) -> tuple[Hashable, Job]:
+        """Return what `restore` needs for the job that ``ticket`` holds."""
+        number = self.taken[ticket]
+        return self.names.get(number, number), self.jobs[number]
+
+    def restore(self, copies: Sequence[tuple[Hashable, Job]], coord: Coordinator) -> list[Hashable]:
+        """Put finished jobs back at the front, in this order. Return their IDs, which are new if now in use."""
+        number, names = min([1, *self.order[:1]]), []
+        for name, job in reversed(copies):
+            number -= 1
+            while number in self.jobs:
+                number -= 1
+            if self._number(name) is not None:  # an empty queue restarts its numbers
+                name = self.last + 1
+            if isinstance(name, int):
+                self.last = max(self.last, name)
+            elif isinstance(name, str):
+                self.past.pop(name, None)
+                self.past_before.pop(name, None)
+            self.jobs[number] = job
+            self._name(number, name)
+            heappush(self.order, number)
+            names.append(name)
+        self._hand_out(coord)
+        return names[::-1]
+
     def decline(self, ticket: str, coord: Coordinator) -> None:
         """Requeue a job at the back, so that a worker that cannot handle it gets the next one."""
         if ticket in self.taken:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import hashlib
 from bisect import bisect_left
-from collections import deque
-from collections.abc import Iterable, Sequence
+from collections import Counter, deque
+from collections.abc import Collection, Iterable, Sequence
 from datetime import datetime, timezone
 from itertools import islice
 from typing import Any, Final, TypeAlias
@@ -18,6 +19,7 @@ from rayraft.machine.coordination.holdings import reopen_holdings
 Step: TypeAlias = tuple[str, bytes, bool, bytes, float]
 WORKING, WAITING, LEFT, RESTING = "working", "waiting", "left", "resting"
 DONE, FAILED, CANCELLED = "done", "failed", "cancelled"
+NOT_BEGUN: Final = "not begun"  # shown for a name without a run
 RUNS: Final = "flow/runs"  # the name of the primitive that holds all runs
 NO_STORED_CODE: Final = b"-"  # placeholder for a function that only its own process can run
 PAGE: Final = 8 << 20  # bytes of results per response
@@ -44,6 +46,10 @@ DEDUPLICATED_COMMANDS: Final = "put", "count_down", "meet", "retry", "drop", "fo
 def known_generation(ticket: str) -> int:
     """Return the highest `Run.generation` that a worker can replay."""
     return RECORDED_CALLS if ticket.endswith(RECORDING) else 0
+
+
+def _message_hash(message: bytes) -> bytes:
+    return hashlib.sha256(message).digest()
 
 
 class Run(Struct):
@@ -89,6 +95,9 @@ class Run(Struct):
     # The runs whose failure it had seen when it failed. None if its worker has not reported them.
     observed_failures: Sequence[str] | None = None
     requests: dict[str, str] = {}  # the locks and queues that it waits for, by history key
+    jobs: dict[str, Sequence[Any]] = {}  # the fields of each `KeptJob`, by the history key of its request
+    returned: dict[str, Any] = {}  # the IDs under which its cancellation has requeued jobs, by the same key
+    senders: list[tuple[bytes, str]] = []  # the hash and sender of each message from a run of its own family
 
     def can_execute(self, ticket: str) -> bool:
         """Return whether a worker knows the run's replay rules. An older one would repeat recorded calls."""
@@ -108,19 +117,61 @@ class Run(Struct):
         for message in reversed(messages):
             self.mail.insert(0, message)
 
+    def fetched_messages(self) -> dict[str, bytes]:
+        """Return the messages in the history, by key."""
+        return {key: step[3] for key, step in self.steps.items() if key.startswith(MAIL)} if self.internal else {}
+
+    def received_messages(self, start: int = 0) -> set[str]:
+        """Return the keys of the messages that the `receive` calls from the entry ``start`` on refer to."""
+        steps = islice(self.steps.values(), start, None)
+        return {data.decode() for call, _, well, data, _ in steps if well and call == "receive()"}
+
+    def unread_mail(self, unchecked: Collection[str] = ()) -> list[bytes]:
+        """Return the messages that the workflow has not received, and those whose keys are ``unchecked``."""
+        fetched = self.fetched_messages()
+        read = self.received_messages() - {*unchecked} if fetched else set()
+        return [*(message for key, message in fetched.items() if key not in read), *self.mail]
+
+    def note_sender(self, message: bytes, sender: str) -> None:
+        self.senders.append((_message_hash(message), sender))
+
+    def withdraw_messages(self, senders: Collection[str]) -> None:
+        """Remove the queued messages of these relatives, which start over and will send them again."""
+        withdrawn = Counter(digest for digest, sender in self.senders if sender in senders)
+        if not withdrawn:
+            return
+        self.senders = [each for each in self.senders if each[1] not in senders]
+        queued, self.mail = self.mail, []
+        for message in queued:
+            if withdrawn[digest := _message_hash(message)]:
+                withdrawn[digest] -= 1
+            else:
+                self.mail.append(message)
+
+    def consume_inputs(self) -> None:
+        """Let go of the jobs and read messages of a function that has returned or called ``continue_as_new``."""
+        self.jobs, self.returned = {}, {}
+        if self.senders:
+            queued = {*map(_message_hash, self.mail)}
+            self.senders = [each for each in self.senders if each[0] in queued]
+
     def keep_steps(self, steps: dict[str, Step]) -> None:
         """Replace the run's history. Dropped steps, and those of an ended run, count attempts anew."""
         steps = reopen_holdings(self.steps, steps)
         reset = {BACKOFF + key for key in self.steps if key not in steps}
         if self.outcome is not None:
             reset = {key for key in steps if key.startswith(BACKOFF)}
-        steps = {key: step for key, step in steps.items() if key not in reset}
+        self.replace_steps({key: step for key, step in steps.items() if key not in reset})
+
+    def replace_steps(self, steps: dict[str, Step]) -> None:
+        """Make exactly these entries the run's history, and update what refers to it."""
         if self.children:
             dropped = [at for at, key in enumerate(self.steps) if key not in steps]
             self.children = {name: at and at - bisect_left(dropped, at) for name, at in self.children.items()}
         self.steps, self.internal = steps, sum(key.startswith(INTERNAL) for key in steps)
         self.size = sum(len(step[3]) for step in steps.values())
         self.attempts = {key: each for key, each in self.attempts.items() if key in steps}
+        self.returned = {key: each for key, each in self.returned.items() if key in steps}
 
     def store_backoff(self, key: str, step: Step) -> None:
         previous, self.steps[key] = self.steps.get(key), step
@@ -156,13 +207,6 @@ class Run(Struct):
     def unread_messages(self) -> int:
         """The count that users see. A run that ended under an earlier version has only its ``mail``."""
         return (self.unread if self.outcome else 0) or len(self.mail)
-
-    def count_unread(self) -> int:
-        """Count the queued messages, and those in the history that no `receive` call refers to."""
-        fetched = {key.encode() for key in self.steps if key.startswith(MAIL)} if self.internal else set()
-        if fetched:
-            fetched -= {data for call, _, _, data, _ in self.steps.values() if call == "receive()"}
-        return len(self.mail) + len(fetched)
 
     def cancellations(self) -> list[str]:
         """Return the keys of the entries that record where the workflow observed its cancellation."""

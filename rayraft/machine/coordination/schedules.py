@@ -72,6 +72,7 @@ class Schedules(Workflows, kw_only=True):
     clock_offset: float = 0.0  # the workers' wall-clock time minus log time
     reported_offset: float = 0.0  # the same, according to the last report alone
     has_new_expressions: bool = False  # whether the next report must revisit all schedules, as after the first
+    mailboxes: dict[str, list[bytes]] = {}  # belongs to `Workflows`, but a new field must come last
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -118,6 +119,7 @@ class Schedules(Workflows, kw_only=True):
         if old is not None:
             self.drop(name, coord)
             self.forget(name, None, coord)
+        self.mailboxes.pop(name, None)  # only a worker-driven schedule had messages, which announced updates
         self.runs[name] = Run(code=code, kept=True, since=now(), doing=pause)
         self.has_new_expressions |= not self.schedules
         self.schedules[name] = schedule
@@ -144,8 +146,8 @@ class Schedules(Workflows, kw_only=True):
         return True
 
     def send(self, name: str, message: bytes, coord: Coordinator) -> bool:
-        """Deliver a message. Nothing reads those of a schedule, so they are discarded."""
-        return self.runs[name].outcome is None if name in self.schedules else super().send(name, message, coord)
+        """Deliver a message. Nothing reads those of a schedule, so they are refused."""
+        return name not in self.schedules and super().send(name, message, coord)
 
     def forget(self, name: str, steps: int | None, coord: Coordinator) -> bool:
         is_forgotten = super().forget(name, steps, coord)

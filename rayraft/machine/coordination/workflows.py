@@ -13,7 +13,7 @@ from rayraft.machine.api.context import after, cancel, new_token, now
 from rayraft.machine.coordination.children import Parenting
 from rayraft.machine.coordination.deadlocks import blocked_runs
 from rayraft.machine.coordination.flows import FAR
-from rayraft.machine.coordination.holdings import RunTickets, reenters_lock, removals
+from rayraft.machine.coordination.holdings import RunTickets, reenters_lock
 from rayraft.machine.coordination.runs import (
     ARGUMENTS,
     BY_PARENT,
@@ -24,9 +24,9 @@ from rayraft.machine.coordination.runs import (
     DONE,
     FAILED,
     INTERNAL,
-    MAIL,
     MISMATCH,
     NO_MODULES,
+    NOT_BEGUN,
     NOTIFIED,
     QUERY,
     REQUESTED,
@@ -67,12 +67,16 @@ class Workflows(Parenting, kw_only=True):
     2. A canceled run stays schedulable until its cleanup ends, and ends as canceled unless its function returns.
     3. With a retention period, ``finished`` holds exactly the runs that have an outcome, oldest first.
     4. Waiting for a run changes neither its code nor its state.
+    5. Deleting history never deletes an input: messages return to the mailbox, and jobs to their queues.
+    6. The mailbox of a deleted run waits in ``mailboxes`` for the next run of that name.
     """
 
     modules: dict[str, bytes] = {}  # module sources by hash, shared by the runs that need them
     retention: float | None = None
     finished: dict[str, float] = {}
     retention_timer: int = 0
+    if TYPE_CHECKING:  # `Schedules` stores it
+        mailboxes: dict[str, list[bytes]] = {}
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -135,6 +139,7 @@ class Workflows(Parenting, kw_only=True):
             self._add_modules(name, submission)
         if is_new:
             run.parent, run.timeout = "" if submission.detached else submitter, submission.timeout
+            run.mail = self.mailboxes.pop(name, [])
             self._start_timer(name, delay, coord)
         if is_cancelled:
             self.cancel(name, True, coord, BY_PARENT)
@@ -271,6 +276,7 @@ class Workflows(Parenting, kw_only=True):
             dropped, run.again = {*again[0]}, ((), True)
             run.keep_steps({key: step for key, step in run.steps.items() if key not in dropped})
             run.begun = 0
+            RunTickets(self, name, coord).return_dropped_jobs()
             self._offer(self._take_back(ticket, coord), coord)
             return DISCARDED if run.cancel else CANCELLED
         if not run.cancel:
@@ -306,7 +312,8 @@ class Workflows(Parenting, kw_only=True):
         run = self.runs[name]
         RunTickets(self, name, coord).release_all()
         gone = {*read}
-        run.return_messages([step[3] for key, step in run.steps.items() if key.startswith(MAIL) and key not in gone])
+        run.return_messages([message for key, message in run.fetched_messages().items() if key not in gone])
+        run.consume_inputs()
         run.replies = {}
         run.keep_steps({ARGUMENTS: ("continue_as_new()", b"", True, arguments, now())})
         self._release_children(name, coord)
@@ -329,9 +336,11 @@ class Workflows(Parenting, kw_only=True):
             run.cancel = ""
         if run.timer:
             cancel(run.timer)
-        run.timer, run.resumes = 0, False
+        resumes, run.timer, run.resumes = run.resumes, 0, False
         super()._conclude(name, state, outcome, coord)
         RunTickets(self, name, coord).release_all(f"the run {name!r} has failed" if state == FAILED else "")
+        if state == CANCELLED and not resumes and not self._has_failed_cleanup(name):  # or a replay needs the jobs
+            RunTickets(self, name, coord).return_removed_jobs()
         if self.retention is not None:
             self.finished.pop(name, None)
             self.finished[name] = now()
@@ -366,6 +375,7 @@ class Workflows(Parenting, kw_only=True):
                 self._retry_cleanup(name, coord)
             else:
                 self._clear(name)
+                RunTickets(self, name, coord).return_removed_jobs()
             return True
         if run is None or self.state(name) in (DONE, CANCELLED) or (cleanup and self.shown_state(name) == CANCELLED):
             return False
@@ -402,6 +412,7 @@ class Workflows(Parenting, kw_only=True):
         run.outcome, run.again = None, ((), True)
         self._clear(name)
         self.finished.pop(name, None)
+        RunTickets(self, name, coord).return_dropped_jobs()
         self._offer(name, coord)
 
     def shown_state(self, name: str) -> str:
@@ -486,8 +497,9 @@ class Workflows(Parenting, kw_only=True):
         if not run.held_by:
             self._start_timer(name, 0.0, coord)
         super()._try_again(name, coord, told=told)
+        RunTickets(self, name, coord).return_dropped_jobs()
 
-    def rewind(self, name: str, entries: int, coord: Coordinator) -> bool:
+    def rewind(self, name: str, entries: int, coord: Coordinator, discards_messages: bool = False) -> bool:
         """Retry a run from a position in its history, and delete the runs that it created from there on."""
         run = self.runs.get(name)
         if run is None or not (self._has_failed(name) or self.shown_state(name) == CANCELLED):
@@ -501,8 +513,11 @@ class Workflows(Parenting, kw_only=True):
         while unneeded := [each for each in later if each in self.runs and not self.needed_by(each)]:
             for each in unneeded:
                 self.cancel(each, False, coord)
-                self.forget(each, None, coord)
-        self.forget(name, entries, coord)
+                self.forget(each, 0, coord)
+                self.delete(each, coord, discards_messages)
+        unwanted = run.received_messages(entries) if discards_messages else set()
+        self._truncate(name, entries, coord, unwanted)
+        run.withdraw_messages({each for each in later if each not in self.runs})
         self._try_again(name, coord, told=True)
         return True
 
@@ -510,6 +525,14 @@ class Workflows(Parenting, kw_only=True):
         """Deliver a message. A canceled run accepts messages only if its cleanup has started."""
         is_over = self.is_in(name, [CANCELLED]) and not self.runs[name].cancellations()
         return not is_over and super().send(name, message, coord)
+
+    def send_from(self, sender: str, name: str, message: bytes, coord: Coordinator) -> bool:
+        """Like `send`. A message within a family is no input from outside, because a new start sends it again."""
+        if not self.send(name, message, coord):
+            return False
+        if not self._lineage(sender).isdisjoint(self._lineage(name)):
+            self.runs[name].note_sender(message, sender)
+        return True
 
     # --- listing and retention ----------------------------------------------------------------------------------------
 
@@ -547,18 +570,59 @@ class Workflows(Parenting, kw_only=True):
             waits.append("a message")
         return waits
 
+    def inspect(self, name: str) -> dict[str, Any] | None:
+        """Return the `status` of a run, with the messages that it left unread if it has ended or was deleted."""
+        if (mail := self.mailboxes.get(name)) is not None:
+            return {"state": NOT_BEGUN, "unread_messages": len(mail), "returnable_jobs": 0, "messages": [*mail]}
+        if (run := self.runs.get(name)) is None:
+            return None
+        has_leftovers = run.outcome is not None and run.unread_messages
+        return self.status(name) | ({"messages": run.unread_mail()} if has_leftovers else {})
+
     def forget(self, name: str, steps: int | None, coord: Coordinator) -> bool:
-        if steps is None and self.is_in(name, [CANCELLED]):
-            if self.runs[name].is_cleaning_up and self.runs[name].parent:
+        """Delete a run, or its history from the entry ``steps`` on, and give back the inputs in what is deleted."""
+        run = self.runs.get(name)
+        if steps is not None:
+            return run is not None and self._truncate(name, steps, coord)
+        if run is not None and self.is_in(name, [CANCELLED]):
+            if run.is_cleaning_up and run.parent:
                 return False
             self.drop(name, coord)
-        if not super().forget(name, steps, coord):
+        if run is None or run.ticket:
             return False
-        if steps is None:
-            self.finished.pop(name, None)
-        else:
-            RunTickets(self, name, coord).release_all()
+        self._adopt_orphans(name, coord)
+        self.drop(name, coord)
+        RunTickets(self, name, coord).return_removed_jobs()
+        super().forget(name, None, coord)
+        self.finished.pop(name, None)
+        run.return_messages([*run.fetched_messages().values()])
+        run.withdraw_messages({sender for _, sender in run.senders})
+        if run.mail:
+            self.mailboxes[name] = [*run.mail]
         return True
+
+    def _truncate(self, name: str, entries: int, coord: Coordinator, unwanted: Collection[str] = ()) -> bool:
+        """Keep only a run's first history entries. The messages whose keys are ``unwanted`` are discarded."""
+        run = self.runs[name]
+        fetched = run.fetched_messages()
+        if not super().forget(name, entries, coord):
+            return False
+        if unwanted:  # a message can precede the cut, and a cancelled call before the cut can refer to it
+            unwanted = {*unwanted} - run.received_messages()
+            run.replace_steps({key: step for key, step in run.steps.items() if key not in unwanted})
+        run.return_messages([each for key, each in fetched.items() if key not in run.steps and key not in unwanted])
+        tickets = RunTickets(self, name, coord)
+        tickets.release_all()
+        tickets.return_dropped_jobs(acknowledged=True)
+        if run.listens and run.mail:
+            self._wake_now(name, coord)
+        return True
+
+    def delete(self, name: str, coord: Coordinator, discards_messages: bool) -> bool:
+        """Delete a run, and with ``discards_messages`` its mailbox. Return whether anything was deleted."""
+        is_deleted = self.forget(name, None, coord)
+        had_mailbox = discards_messages and self.mailboxes.pop(name, None) is not None
+        return is_deleted or had_mailbox
 
     def retain(self, seconds: float | None, coord: Coordinator) -> None:
         ended = [(run.since, name) for name, run in self.runs.items() if run.outcome is not None]
@@ -587,9 +651,7 @@ class Workflows(Parenting, kw_only=True):
             else:
                 if unread := self.runs[name].unread_messages:
                     log.warning("retention deleted the run %r with %d unread message(s)", name, unread)
-                if jobs := sum(removals(self.runs[name].steps).values()):
-                    log.warning("retention deleted the run %r with %d job(s) that it removed with get()", name, jobs)
-                self.forget(name, None, coord)
+                self.delete(name, coord, discards_messages=True)
         self._schedule_expiry(coord)
 
     def _outlives_retention(self, name: str) -> bool:
@@ -597,7 +659,7 @@ class Workflows(Parenting, kw_only=True):
 
     @property
     def is_idle(self) -> bool:
-        return super().is_idle and self.retention is None
+        return super().is_idle and self.retention is None and not self.mailboxes
 
     def summary(self) -> dict[str, Any]:
         return super().summary() | ({} if self.retention is None else {"retention": self.retention})
@@ -608,5 +670,7 @@ class Workflows(Parenting, kw_only=True):
             assert not run.cancel or self.state(name) not in (DONE, FAILED), "2: it does not fail"
             assert not run.resumes or run.is_cleaning_up, "2: only a cleanup delays a retry"
             assert {*run.modules} <= self.modules.keys(), "1: its modules are stored"
+            assert run.jobs.keys() <= run.steps.keys(), "5: a job leaves the run with its entry"
+        assert self.mailboxes.keys().isdisjoint(self.runs), "6: a new run takes over its mailbox"
         ended = {name for name, run in self.runs.items() if run.outcome is not None}
         assert self.finished.keys() == (set() if self.retention is None else ended), "3: finished runs expire"

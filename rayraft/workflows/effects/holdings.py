@@ -14,7 +14,6 @@ from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.held import HoldingRequest, format_fence
 from rayraft.coordination.workflow_scope import HoldingT, StopExecution
 from rayraft.machine.coordination.holdings import (
-    FINISHED,
     HOLDING,
     INTERRUPTED,
     NEEDED_BY_CLEANUP,
@@ -40,13 +39,13 @@ if TYPE_CHECKING:
 _REACQUIRE: Final = "reacquire"
 
 
-def _job_hash(job: list[Any]) -> bytes:
-    """Identify a job by its value as well as its ID, because an empty queue restarts its numbers."""
-    return call_hash("", (job[0], *job[2:]), {}, convert=content_of).hash
+def _job_hash(job: list[Any], request: HoldingRequest) -> bytes:
+    """Identify a job by its value as well as its ID, because an empty queue restarts its numbers.
 
-
-def _removal_call(request: HoldingRequest) -> str:
-    return f"{REMOVAL}{request.place!r})"
+    `Queue.get` reveals no ID, and a cancellation may have requeued its job under another.
+    """
+    ids = () if request.removes else job[2:]
+    return call_hash("", (job[0], *ids), {}, convert=content_of).hash
 
 
 class RunHoldings:
@@ -68,7 +67,6 @@ class RunHoldings:
         self._latest_fences: dict[str, str] = {}  # of the reacquired locks, by each of their earlier fences
         self._skipped: dict[RunGrant, None] = {}  # the open locks that a cancelled run has not reacquired
         self._reacquiring: dict[RunGrant, None] = {}
-        self.removals: dict[str, int] = {}  # the number of jobs that `Queue.get` has returned, by call
 
     @property
     def needs_process(self) -> bool:
@@ -102,7 +100,7 @@ class RunHoldings:
         while response == INTERRUPTED:
             claim = run.claim_history_slot(scope, request.command, (request.place,), {}, has_effect=False)
             if request.removes:
-                claim = claim._replace(call=_removal_call(request))
+                claim = claim._replace(call=f"{REMOVAL}{request.place!r})")
             grant = RunGrant(run, self._mailbox, claim.key, request)
             self._open[grant] = None
             response = yield from self._await_response(claim, grant)
@@ -286,7 +284,7 @@ class RunHoldings:
             return job
         ids = grant.request.seal_ids(job[2:] or job[:1])  # a job's ID, or a part's key
         current = take_steps(grant.obtain(0.0, is_cleanup=True, job=ids))
-        if current == INTERRUPTED or (current and _job_hash(current) == _job_hash(job)):
+        if current == INTERRUPTED or (current and _job_hash(current, grant.request) == _job_hash(job, grant.request)):
             return job
         queries = [key for key in [*run.history.unreplayed_keys] if run.history.entries[key].is_query]
         if not any(are_sequential(key, grant.key) for key in [*run.gate.unreplayed_steps, *queries]):
@@ -310,9 +308,6 @@ class RunHoldings:
 
     def on_release(self, grant: RunGrant) -> None:
         self._close(grant)
-        if grant.request.removes and grant.end == FINISHED:
-            call = _removal_call(grant.request)
-            self.removals[call] = self.removals.get(call, 0) + 1
         self.releases.on_release(grant.key)
 
     def _close(self, grant: RunGrant) -> None:

@@ -6,16 +6,32 @@ import asyncio
 import threading
 from collections import Counter
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from rayraft.client.waiting import WaitGenerator, wait_async
 from rayraft.coordination.mailbox import request
 from rayraft.errors import CommandTimeout, LockLost
 from rayraft.machine.coordination.runs import MAIL, RUNS
+from rayraft.workflows.engine.branch import Branch
 from rayraft.workflows.engine.history import ENTRY_OVERHEAD_BYTES, FLAG_RECEIVED_MESSAGE, HistoryEntry
+from rayraft.workflows.engine.watched_task import WatchedTask
 
 if TYPE_CHECKING:
-    from rayraft.workflows.engine.execution import RunExecution
+    from rayraft.workflows.engine.execution import HistorySlot, RunExecution
+
+
+class _Delivery(NamedTuple):
+    """A message that an asyncio task has received."""
+
+    task: WatchedTask
+    message: object
+    branch: Branch
+    position: tuple[int, int]  # that of the branch at the time
+
+    @property
+    def is_unseen(self) -> bool:
+        """Whether the task has only returned the message, and the workflow has never checked that task."""
+        return self.branch.position == self.position and self.task.has_unseen_result(self.message)
 
 
 class Inbox:
@@ -23,6 +39,7 @@ class Inbox:
 
     1. The history stores messages under increasing numbers, and a receiver's entry only refers to one.
     2. A message is unread unless it is assigned to a receiver that has not been withdrawn.
+    3. When the function ends, a message is also unread if it is the result of a task that was never checked.
     """
 
     def __init__(self, run: RunExecution) -> None:
@@ -36,6 +53,7 @@ class Inbox:
         self._receiver_counts = Counter(self._message_by_receiver.values())
         self._unread = [_message_number(key) for key in self.messages if not self._receiver_counts[key]]
         self._cancelled_receivers: set[str] = set()
+        self._deliveries: dict[str, _Delivery] = {}  # by receiver
         self._lock, self._receive_lock = threading.Lock(), asyncio.Lock()
 
     async def receive(self, receiver: HistoryEntry, until: float | None) -> bool:
@@ -102,13 +120,27 @@ class Inbox:
                 if not self._receiver_counts[key]:
                     self._unread.append(_message_number(key))
 
+    def note_delivery(self, receiver: HistorySlot, message: object) -> None:
+        task = asyncio.current_task() if asyncio._get_running_loop() is not None else None
+        if isinstance(task, WatchedTask) and message is not None:  # a task that has used a message also returns None
+            self._deliveries[receiver.key] = _Delivery(task, message, receiver.branch, receiver.branch.position)
+
+    def _withdraw_unseen(self) -> None:
+        """Withdraw the receivers whose messages the function has not seen. Call this only once it has ended."""
+        while self._deliveries:
+            receiver, delivery = self._deliveries.popitem()
+            if delivery.is_unseen:
+                self.withdraw(receiver)
+
     @property
     def holds_unread(self) -> bool:
         return bool(self._unread)
 
     @property
-    def unread_count(self) -> int:
-        return len(self._unread)
+    def unread_keys(self) -> list[str]:
+        """The messages that the function has left unread when it ended."""
+        self._withdraw_unseen()
+        return [f"{MAIL}{number}" for number in self._unread]
 
     def has_unread(self) -> WaitGenerator[bool]:
         """Return whether a message is unread, including one that was fetched for a cancelled `receive` call."""
@@ -116,6 +148,8 @@ class Inbox:
 
     @property
     def read_message_keys(self) -> list[str]:
+        """The messages that the function had read when it ended."""
+        self._withdraw_unseen()
         return [key for key, holders in self._receiver_counts.items() if holders]
 
     def check_invariants(self) -> None:

@@ -35,6 +35,7 @@ from rayraft.workflows.engine.history import HistoryEntry
 from rayraft.workflows.engine.replay_gate import POLL_SECONDS
 from rayraft.workflows.engine.runtime import workflow_runtime
 from rayraft.workflows.engine.suspension import Suspension
+from rayraft.workflows.engine.watched_task import WatchedTask
 
 if TYPE_CHECKING:
     from rayraft.workflows.engine.execution import RunExecution
@@ -54,7 +55,7 @@ class _Waiter(NamedTuple):
     is_ready: Callable[[], bool] = lambda: True
 
 
-class _Task(asyncio.Task[Any]):
+class _Task(WatchedTask):
     """Hashes by its creation order, so that the sets which asyncio returns have the same order on replay."""
 
     def __init__(self, number: int, *args: Any, **kwargs: Any) -> None:
@@ -66,11 +67,11 @@ class _Task(asyncio.Task[Any]):
 
     def cancel(self, msg: Any = None) -> bool:
         loop: Any = self.get_loop()
-        if loop.is_propagating_cancellation and not self.done():
+        if loop.is_propagating_cancellation and self.is_pending():
             if self in loop.tasks_cancelled_at_call:  # a second cancellation would interrupt its cleanup
                 return True
             loop.branch_of(self).is_cleanup = True
-        if not self.done():
+        if self.is_pending():
             loop.branch_of(asyncio.current_task(loop)).record_cancellation_of(loop.branch_of(self))
         return super().cancel(msg)
 
@@ -198,7 +199,8 @@ class ReplayLoop(asyncio.SelectorEventLoop):
             task = super().create_task(coro, **options)
         self._branches[task] = branch
         self._main_task = task if is_main else self._main_task
-        task.add_done_callback(self._branches.pop, context=self._internal_context)
+        add_callback = task.add_own_callback if isinstance(task, WatchedTask) else task.add_done_callback
+        add_callback(self._branches.pop, context=self._internal_context)
         return task
 
     def run_in_executor(self, executor: Any, func: Any, *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]

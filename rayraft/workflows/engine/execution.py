@@ -141,9 +141,9 @@ class RunExecution(Holding):
             self._inbox = self._inbox or Inbox(self)
             return self._inbox
 
-    def count_unread_messages(self) -> int:
-        """Count those in the history. Only an `Inbox` adds any, so most runs need none."""
-        return self.inbox.unread_count if self._inbox or self.history.loaded_size else 0
+    def unread_message_keys(self) -> list[str]:
+        """Return those in the history. Only an `Inbox` adds any, so most runs need none."""
+        return self.inbox.unread_keys if self._inbox or self.history.loaded_size else []
 
     def begin(self, host: RunHost, classes: Classes | None) -> None:
         """Bind the run to the thread that is about to execute it."""

@@ -181,14 +181,16 @@ def load_outcome(run: RunExecution, entry: HistoryEntry, loads: Callable[[bytes]
         with run.classes.active():
             value = (loads or run.classes.loads)(read_spilled(data))
     except Unreadable as error:
-        is_message = entry.flags & FLAG_RECEIVED_MESSAGE
-        effect = "discards the message" if is_message else "repeats the step"
-        advice = f"Fix that and start the run again. Otherwise, run.retry() {effect}"
-        why = f"the outcome of {entry.call} in the run {run.name!r} cannot be read: {error}. {advice}"
-        keys = [entry.key, entry.data.decode()] if is_message else [entry.key]
-        progress = sum(each.is_step for each in [*run.history.entries.values()])  # a retry covers no later halt
-        identity = f"{entry.key}#{progress}#{zlib.crc32(data)}"
-        raise run.halt(why, keys, unreadable=identity) from error
+        why = f"the outcome of {entry.call} in the run {run.name!r} cannot be read: {error}"
+        steps = [key for key, each in [*run.history.entries.items()] if each.is_step]
+        if entry.flags & FLAG_RECEIVED_MESSAGE:
+            discarding = f"run.retry(step={steps.index(entry.key) + 1}, discard_messages=True)"
+            advice = f"Fix that and call run.retry(), or drop the message with {discarding}"
+            identity = f"{entry.key}#{run.fence}"  # no other execution has it, so no retry drops the entry
+        else:
+            advice = "Fix that and start the run again. Otherwise, run.retry() repeats the step"
+            identity = f"{entry.key}#{len(steps)}#{zlib.crc32(data)}"  # a retry covers no later halt
+        raise run.halt(f"{why}. {advice}", [entry.key], unreadable=identity) from error
     return Outcome(value) if entry.succeeded else Outcome(error=value)
 
 

@@ -35,7 +35,6 @@ from rayraft.workflows.outcomes import (
     spilled_files,
     traceback_of,
 )
-from rayraft.workflows.removed_jobs import warn_of_removed_jobs
 from rayraft.workflows.values.classes import Classes
 from rayraft.workflows.values.code import Call, flag_as_archived
 
@@ -294,13 +293,11 @@ def _await_children(run: RunExecution) -> None:
 
 def end_as_done(run: RunExecution, result: bytes) -> Any:
     """Record a run's result. Return True if the coordinator accepts it."""
-    return _end(run, True, result, "", (), True, None, None)
+    return _end(run, True, result, "", run.unread_message_keys(), True, None, None)
 
 
 def end_as_failed(run: RunExecution, error: bytes, retry_plan: tuple[Any, ...]) -> Any:
     """Like `end_as_done`. ``retry_plan`` holds the arguments of `Coordinator.end_run` that follow the error."""
-    if run.cancellation.reason:
-        warn_of_removed_jobs(run.name, run.holdings.removals)
     return _end(run, False, error, *retry_plan, _observed_failures(run))
 
 
@@ -314,12 +311,12 @@ def _observed_failures(run: RunExecution) -> list[str] | None:
 
 
 def _end(run: RunExecution, succeeded: bool, *args: Any) -> Any:
-    response = take_steps(run.recorder.send(run.coordinator.end_run, succeeded, *args, run.count_unread_messages()))
+    response = take_steps(run.recorder.send(run.coordinator.end_run, succeeded, *args, len(run.unread_message_keys())))
     if not isinstance(response, (list, tuple)):
         return response
     state, unread, orphans = response
     if unread:
-        fate = "they are discarded" if succeeded else "retry() delivers them"
+        fate = "status() lists them" if succeeded else "retry() delivers them"
         log.warning("the run %r ended with %d unread message(s): %s", run.name, unread, fate)
     for name in orphans:
         log.warning(

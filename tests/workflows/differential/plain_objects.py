@@ -39,6 +39,11 @@ class Coordinator:
         self.tokens = itertools.count(1)
         self.holders: dict[str, list[Held]] = defaultdict(list)
         self.jobs: dict[str, list[SimpleNamespace]] = defaultdict(list)
+        self.removed: list[tuple[Queue, Any]] = []  # what the run has got since its last ``continue_as_new``
+
+    def return_removed_jobs(self) -> None:
+        for source, value in self.removed:
+            source.put(value)
 
     def block(self, place: str) -> None:
         """Stand in for `Rival.block`. Nothing waits here, so the rival gives way at once."""
@@ -137,6 +142,7 @@ class Job:
 class Queue:
     def __init__(self, coordinator: Coordinator, name: str, attempts: int | None = None) -> None:
         self._jobs, self._attempts = coordinator.jobs[name], attempts
+        self._removed = coordinator.removed
 
     @Both
     def put(self, item: Any) -> bool:
@@ -157,6 +163,7 @@ class Queue:
     @Both
     def get(self) -> Any:
         with self.take() as job:
+            self._removed.append((self, job.value))
             return job.value
 
     @Both

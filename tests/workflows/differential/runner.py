@@ -98,10 +98,13 @@ def run_plainly(program: Generator) -> tuple[FinalState, list[Effect]]:
             return asyncio.run(found) if inspect.iscoroutine(found) else found
         except plain.Continue as again:
             arguments = again.args
+        world.coordinator.removed.clear()
         return call(*arguments)
 
     outcome = outcome_of(call)
     plain.join()
+    if outcome[0] == "cancelled":
+        world.coordinator.return_removed_jobs()
     return FinalState(outcome, Counter(sink), world.bank.close_accounts(), world.coordinator.leftovers()), world.effects
 
 
@@ -244,6 +247,7 @@ class Harness:
         for name, _ in rayraft.Flows(coord).list():
             coord.cancel_run(name, False)
             coord.forget_run(name)
+            rayraft.Flow(coord, name).forget(discard_messages=True)  # or the next program would receive them
         coord.begin_run("sink", b"code", world.now(), 9e7)
 
         def send() -> None:

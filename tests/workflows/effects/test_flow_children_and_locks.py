@@ -154,11 +154,11 @@ def removes_job() -> None:
     fragile("x")
 
 
-def test_retention_warns_of_removed_jobs(coord: Handle, caplog: pytest.LogCaptureFixture) -> None:
+def test_retention_returns_removed_jobs(coord: Handle) -> None:
     Queue(coord, "q").put(1)
     log.crash = "fragile"
     Flow(coord, "r", removes_job).start()
     drain(coord)
     Flows(coord).set_retention(1)
     until(lambda: not [*Flows(coord).list()])
-    assert "retention deleted the run 'r' with 1 job(s) that it removed with get()" in caplog.text
+    assert Queue(coord, "q").get_nowait() == 1

@@ -122,7 +122,7 @@ def test_retry_waits_for_the_lock_and_gets_a_new_token(coord: Handle, function: 
     log.clear()
     with Lock(coord, "a").acquire(blocking=False) as other:
         assert run.retry(step=3) if how == "rewind" else run.retry(), run.status()
-        if how != "fail":
+        if how in ("cancel", "kill"):  # the others have had their message
             run.send(None)
         serve(coord)
         assert (log, run.status()["waits_for"]) == ([], ["lock 'a'"])
@@ -431,14 +431,13 @@ def consume_one() -> None:
     fragile(Queue(own(), "orders").get())
 
 
-def test_rewind_reports_the_jobs_that_it_does_not_return(coord: Handle, caplog: pytest.LogCaptureFixture) -> None:
+def test_rewind_returns_the_job_from_get(coord: Handle) -> None:
     Queue(coord, "orders").put("x")
     log.crash = "fragile"
     with pytest.raises(ValueError, match="broken"):
         (run := Flow(coord, "run", consume_one)).result()
     assert run.retry(step=1)
-    assert "does not return the 1 job(s)" in caplog.text
-    assert "queue/orders" in caplog.text
+    assert Queue(coord, "orders").get_nowait() == "x"
 
 
 @pytest.mark.long

@@ -38,6 +38,7 @@ def test_unread_messages_are_reported_however_a_run_ends(
         assert getattr(run, end)()
         drain(coord)
     assert end == "forget" or run_warning(run.status()) == "it ended with 2 unread message(s)"
+    assert run.status()["messages"] == (["forget", 1, 2] if end == "forget" else [1, 2])
     assert end == "terminate" or "2 unread message(s)" in caplog.text
     assert ("without its cleanup" in caplog.text) == (end == "forget")
 

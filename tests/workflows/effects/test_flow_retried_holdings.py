@@ -157,7 +157,7 @@ def get_and_wait() -> Any:
 
 
 @pytest.mark.parametrize("how", ["cancel", "terminate", "forget", "worker"])
-def test_cancellation_reports_the_values_from_get(coord: Handle, how: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_cancellation_returns_the_jobs_from_get(coord: Handle, how: str) -> None:
     Queue(coord, "orders").put_many("xy")
     run = started(coord, "r", get_and_wait)
     if how == "worker":  # as after a timeout, which has no caller
@@ -165,13 +165,14 @@ def test_cancellation_reports_the_values_from_get(coord: Handle, how: str, caplo
         drain(coord)
     else:
         assert getattr(run, how)()
-    assert "does not return the 1 job(s) that it removed with get('queue/orders')" in caplog.text
+    drain(coord)
+    assert Queue(coord, "orders").qsize() == 1
     if how != "forget":
-        drain(coord)
         run.retry()
         run.send(None)
         drain(coord)
         assert run.result() == "y"
+        assert Queue(coord, "orders").empty()
 
 
 @pytest.mark.long

@@ -1,4 +1,4 @@
-"""A retry discards a recorded message or outcome only if it is still unreadable."""
+"""A retry keeps an unreadable message, and repeats a step only if its outcome is still unreadable."""
 
 from __future__ import annotations
 
@@ -27,20 +27,20 @@ class FileContent:
 
 
 @pytest.mark.parametrize("is_fixed", [True, False])
-def test_retry_discards_a_message_only_if_it_is_still_unreadable(
-    coord: Handle, tmp_path: Path, is_fixed: bool, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_retry_keeps_an_unreadable_message(coord: Handle, tmp_path: Path, is_fixed: bool) -> None:
     run = Flow(coord, "approval", lambda: receive())
     run.start().send(FileContent(tmp_path / "message"))
     run.send("second")
     drain(coord)
-    assert "cannot be read" in run.status()["error"]
+    for _ in range(2):
+        assert run.retry()
+        drain(coord)
+        assert "run.retry(step=1, discard_messages=True)" in run.status()["error"]
     if is_fixed:
         (tmp_path / "message").write_text("first")
-    assert run.retry()
+    assert run.retry() if is_fixed else run.retry(step=1, discard_messages=True)
     drain(coord)
     assert run.result() == ("first" if is_fixed else "second")
-    assert ("discarded the outcome of receive()" in caplog.text) != is_fixed
 
 
 def test_retry_does_not_repeat_a_step_whose_result_is_readable_again(coord: Handle, tmp_path: Path) -> None:

@@ -1,0 +1,57 @@
+"""What a client checks before it deletes history, and reports afterward. The coordinator gives back the inputs."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from typing import Any
+
+from rayraft.client.handle import Handle
+from rayraft.coordination.coordinator_check import outdated_coordinator
+from rayraft.machine.coordination.holdings import FINISHED, HOLDING, REMOVAL
+from rayraft.machine.coordination.runs import CANCELLED, DONE, FAILED, MAIL, Step
+
+log = logging.getLogger("rayraft")
+
+
+def returns_inputs(status: Mapping[str, Any]) -> bool:
+    """Return whether a status comes from a coordinator that gives back inputs, which that of 1.3 does not."""
+    return "returnable_jobs" in status
+
+
+def check_deletion(
+    coordinator: Handle, name: str, status: Mapping[str, Any], deleted: Mapping[str, Step], *, discards_messages: bool
+) -> bool:
+    """Raise WrongVersion if deleting these entries would lose messages. Return whether to ask for their discarding."""
+    if returns_inputs(status):
+        return discards_messages
+    if not discards_messages and any(key.startswith(MAIL) for key in deleted):
+        raise outdated_coordinator(coordinator, f"would discard the messages that the run {name!r} has received")
+    return False
+
+
+def warn_of_lost_jobs(name: str, status: Mapping[str, Any], history: Mapping[str, Step], start: int = 0) -> None:
+    """Warn if the entries from ``start`` on may have the only copy of a job from `Queue.get`.
+
+    The coordinator has no copy of another coordinator's job, or of one that was removed before its upgrade from 1.3.
+    """
+    finished = {key for key in history if (end := history.get(HOLDING + key)) and end[3] == FINISHED}
+    calls = {step[0] for key, step in [*history.items()][start:] if key in finished and step[0].startswith(REMOVAL)}
+    if calls and len(finished) > status.get("returnable_jobs", 0):
+        log.warning(
+            "the run %r has removed jobs with %s. Those from another coordinator, or from before this one's upgrade, "
+            "are not returned: put them again if they are still needed",
+            name,
+            ", ".join(sorted(calls)),
+        )
+
+
+def report_deletion(name: str, status: Mapping[str, Any], history: Mapping[str, Step], *, keeps_messages: bool) -> None:
+    if status.get("cleaning_up") or (status.get("steps") and status["state"] not in (DONE, FAILED, CANCELLED)):
+        log.warning(
+            "the run %r was deleted without its cleanup: to run that, cancel() and wait for result() first", name
+        )
+    if keeps_messages and (unread := status.get("unread_messages")):
+        fate = "the next run of that name receives them" if returns_inputs(status) else "they are discarded"
+        log.warning("the run %r was deleted with %d unread message(s): %s", name, unread, fate)
+    warn_of_lost_jobs(name, status, history)
