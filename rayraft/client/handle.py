@@ -153,8 +153,8 @@ class Handle:
         ``read`` selects the consistency of queries:
 
         - ``"linearizable"`` (the default): the latest state. The leader first confirms its leadership with a majority.
-        - ``"lease"``: the latest state. The leader skips that check while its lease is valid. Requires
-          `Settings.max_clock_drift`.
+        - ``"lease"``: the latest state. The leader skips that check while its lease is valid. Without
+          `Settings.max_clock_drift`, a query raises BadConfiguration.
         - ``"follower"``: the latest state, read from any node, which takes load off the leader.
         - ``"stale"``: state at most ``max_staleness_s`` seconds old, read from any node. No majority is required. A
           query raises TooStale if no node can guarantee that bound.

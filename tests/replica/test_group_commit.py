@@ -21,8 +21,8 @@ Send = Callable[[int], list[bytes]]
 class Load:
     """Callers with one request in flight each, which arrive 0.1 ms apart."""
 
-    def __init__(self, callers: int = 12) -> None:
-        self.group = Group()
+    def __init__(self, callers: int = 12, max_clock_drift: float | None = None) -> None:
+        self.group = Group(max_clock_drift=max_clock_drift)
         self.leader: Replica = self.group.elect()
         self.callers = [Caller(self.group, self.leader) for _ in range(callers)]
         self.leader.set_group_commit(True)
@@ -151,9 +151,11 @@ def test_requests_do_not_wait_for_a_request_that_is_being_fragmented(
     assert not large
 
 
-def test_other_read_modes_are_not_held(load: Load) -> None:
+def test_other_read_modes_are_not_held() -> None:
+    load = Load(max_clock_drift=0.01)
     load.overlap(load.get)
-    assert all(load.arrive(lambda _: ask(load.leader, "get", "key", reads=Consistency.LEASE), [0]))
+    for reads in (Consistency.LEASE, Consistency.FOLLOWER):
+        assert all(load.arrive(lambda _, reads=reads: ask(load.leader, "get", "key", reads=reads), [0]))  # type: ignore[misc]
 
 
 def test_held_read_sees_a_write_that_was_acknowledged_meanwhile(load: Load) -> None:

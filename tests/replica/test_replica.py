@@ -129,6 +129,14 @@ def test_leader_meets_any_staleness_bound_while_it_has_a_quorum() -> None:
         assert status_of(answers) is expected
 
 
+def test_lease_read_is_refused_without_a_bound_on_clock_drift() -> None:
+    group = Group()
+    answers = ask(group.elect(), "get", "k", reads=Consistency.LEASE)
+    group.until(lambda: answers)
+    assert status_of(answers) is Status.REFUSED
+    assert b"max_clock_drift" in answers[0]
+
+
 def test_lease_that_expired_during_a_process_pause_serves_no_read() -> None:
     group = Group(max_clock_drift=0.01)
     leader = group.elect()

@@ -126,6 +126,8 @@ class SessionClient(Generic[Purpose]):
 
     def _query(self, call: bytes, how: Consistency, purpose: Purpose, checked: Sequence[Call] = ()) -> None:
         self._last_read_number += 1
+        if how is Consistency.LEASE and self.world.plan.max_clock_drift is None:  # the leader would refuse it
+            how = Consistency.LINEARIZABLE
         data = encode_queries(
             pack_calls([call]), how, self.world.plan.max_read_staleness if how is Consistency.STALE else 0.0
         )

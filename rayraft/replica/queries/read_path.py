@@ -6,7 +6,8 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from functools import partial
 
-from rayraft.machine.calls import view_if_large
+from rayraft.errors import BadConfiguration
+from rayraft.machine.calls import encode_node_error, view_if_large
 from rayraft.machine.wire.chunks import accepts_chunked_reply, is_resent_query
 from rayraft.machine.wire.requests import (
     Consistency,
@@ -29,6 +30,10 @@ from rayraft.replica.queries.query_runner import PreparedQuery, QueryRunner
 from rayraft.replica.status import Counters
 
 _LINEARIZABLE_PREFIX = bytes([Consistency.LINEARIZABLE])
+NO_LEASES_MESSAGE = (
+    "read='lease' needs a bound on clock drift, and this group has none: start it with "
+    "settings=rayraft.Settings(max_clock_drift=0.01), or use the default, read='linearizable'"
+)
 
 
 @dataclass(slots=True, eq=False)
@@ -93,7 +98,7 @@ class ReadHandler:
                 if consistency_of(pending.queries) == _LINEARIZABLE_PREFIX[0]:
                     raft.read_index(pending)
                 elif (consistency := query_header(pending.queries).consistency) is Consistency.LEASE:
-                    raft.lease_read(pending)
+                    self._start_lease_read(pending)
                 elif consistency is Consistency.FOLLOWER:
                     raft.follower_read(pending)
                 else:
@@ -102,6 +107,12 @@ class ReadHandler:
                 self._reply(pending, not_leader_reply(error.leader, raft.term))
             except ValueError as error:
                 self._reply(pending, reply(Status.FAILED, f"malformed queries: {error}".encode()))
+
+    def _start_lease_read(self, pending: PendingRead) -> None:
+        if self._raft.is_leader and self._raft.config.max_clock_drift is None:
+            self._reply(pending, reply(Status.REFUSED, encode_node_error(BadConfiguration(NO_LEASES_MESSAGE))))
+        else:
+            self._raft.lease_read(pending)
 
     def _serve_stale_read(self, pending: PendingRead) -> None:
         if self.can_serve_now(pending.queries, self._raft.now):

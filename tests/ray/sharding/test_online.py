@@ -104,7 +104,7 @@ def idle_handles_that_follow(name: str) -> Iterator[None]:
         first = next(items)[0]
         yield
         assert [first, *(key for key, _ in items)] == sorted(DATA)
-        value = idle.pop().options(read="lease").get(MOVED)
+        value = idle.pop().options(read="linearizable").get(MOVED)
         assert idle.pop().options(durability="archive").increment(MOVED, 0) == value
         assert add_nothing(idle.pop(), MOVED) == value
         assert idle.pop().options(max_staleness_s=HANG_TIMEOUT).count() == len(DATA)

@@ -106,7 +106,7 @@ def test_digests_and_snapshots_work_without_memory_to_fork(monkeypatch: pytest.M
 
 
 def test_leader_paused_for_a_snapshot_keeps_committing_but_applies_nothing() -> None:
-    group = Cramped(Tally)
+    group = Cramped(Tally, max_clock_drift=0.01)
     caller, leader = write(group, 3), group.elect()
     term, index = leader.raft.term, leader.raft.log.applied
     gate.clear()
