@@ -71,8 +71,14 @@ from rayraft.machine.snapshots import Snapshots
 from rayraft.machine.timer_calls import FIRE_TIMER_COMMAND, TimerCalls
 from rayraft.machine.upgrades import Upgrades
 from rayraft.machine.user_code import UserCall
-from rayraft.machine.wire.large_results import CALLS_PER_SIZE_CHECK, ResultSizeBudget, UncopiedResult
-from rayraft.machine.wire.requests import GUARD_RULES, KEPT_VALUE_RULES, pack_calls, view_calls
+from rayraft.machine.wire.large_results import (
+    CALLS_PER_SIZE_CHECK,
+    MAX_REPLY_BYTES,
+    ResultSizeBudget,
+    UncopiedResult,
+    encode_results_that_fit,
+)
+from rayraft.machine.wire.requests import GUARD_RULES, KEPT_VALUE_RULES, REPLY_LIMIT_RULES, pack_calls, view_calls
 from rayraft.util.buffers import LARGE_BYTES
 
 UPGRADE_COMMAND = "__rayraft_upgrade__"  # replaces the class; user commands cannot start with an underscore
@@ -318,7 +324,11 @@ class ObjectMachine:
                 last = results[-1]
                 if type(last) is bytes and len(last) > MAX_MSGPACK_BYTES:
                     results[-1] = self._freeze_command_result(last)
-            return encode_results(results)
+            encoded = encode_results(results)
+            if len(encoded) > MAX_REPLY_BYTES and APPLY_CONTEXT.rules >= REPLY_LIMIT_RULES:
+                del encoded  # frees its memory first
+                return encode_results_that_fit(results)
+            return encoded
         finally:
             APPLY_CONTEXT.services = None
             rows.is_writable = False

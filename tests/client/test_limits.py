@@ -14,12 +14,27 @@ from rayraft import BadCall, ClientConfig, Overloaded
 from rayraft.client.guarded import room
 from rayraft.client.handle import client_of
 from rayraft.client.requests import backlog, pipeline
+from rayraft.machine import objects
+from rayraft.machine.wire import large_results
 from rayraft.replica.queries import waiters
 from rayraft.testing import Sandbox
 from rayraft.workflows.effects import batches
 from tests.client.test_waiting_methods import Buffer, until_waiting
 from tests.sharding.support import spread
 from tests.workflows.effects.test_flow_object_calls import crashed_after
+
+
+class Pile:
+    def __init__(self):
+        self.items = []
+
+    @rayraft.command
+    def put(self, *items):
+        self.items += items
+
+    @rayraft.command
+    def pop(self):
+        return self.items.pop(0)
 
 
 @pytest.fixture
@@ -104,6 +119,19 @@ def test_a_command_of_a_batch_obeys_max_call_bytes(kv, monkeypatch):
     monkeypatch.setattr(kv._access, "config", ClientConfig(max_call_bytes=1000))
     with pytest.raises(BadCall, match="limit of 1000"), kv.batch() as batch:
         batch.put("a", bytes(1000))
+
+
+def test_results_that_no_reply_can_carry_fail_alone(box, monkeypatch):
+    buffer = box.start(Pile)
+    buffer.put(bytes(3000), bytes(4000), "small", "last")
+    for module in (objects, large_results):
+        monkeypatch.setattr(module, "MAX_REPLY_BYTES", 5000)
+    with buffer.batch(return_exceptions=True) as batch:
+        for _ in range(3):
+            batch.pop()
+    first, second, third = batch.results
+    assert (first, type(second), third) == (bytes(3000), rayraft.CommandFailed, "small")
+    assert buffer.pop() == "last"
 
 
 def failing_batch(kv, return_exceptions):

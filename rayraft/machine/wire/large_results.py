@@ -10,8 +10,8 @@ from itertools import chain
 from operator import length_hint
 from typing import Any, BinaryIO, NamedTuple
 
-from rayraft.errors import QueryAborted
-from rayraft.machine.calls import Pickled, PickledParts, Raised, ResultPickler, decode_results
+from rayraft.errors import CommandFailed, QueryAborted
+from rayraft.machine.calls import Pickled, PickledParts, Raised, ResultPickler, decode_results, encode_results
 from rayraft.machine.pickling.arguments import PICKLE_PROTOCOL, PLAIN_TYPES, is_flat_container
 from rayraft.machine.pickling.buffer_streams import Part, PartList, PartStream
 from rayraft.machine.sealed import Sealed
@@ -241,3 +241,21 @@ def read_results(chunks: Iterable[Part], warn: Callable[[str], None]) -> list[An
         start = _PICKLED_END + _PICKLED_START
     stream.seek(position)
     return large + decode_results(join(outline + stream.take(stream.size)), warn)[len(large) :]
+
+
+def encode_results_that_fit(results: list[Any]) -> bytes:
+    """Encode the results of commands, with an error in place of the largest ones, until one reply can carry them."""
+    sizes = [len(encode_results([result])) for result in results]
+    excess = sum(sizes) - MAX_REPLY_BYTES
+    kept = [*results]
+    for position in sorted(range(len(results)), key=sizes.__getitem__, reverse=True):
+        if excess <= 0:
+            break
+        excess -= sizes[position]
+        error = CommandFailed(
+            f"the command ran, but its result of {sizes[position]} bytes cannot be sent: the results of commands that "
+            f"are sent together may take {MAX_REPLY_BYTES >> 20:,} MiB. Keep large data in the object, and read it "
+            "with queries"
+        )
+        kept[position] = Raised.of(error)
+    return encode_results(kept)

@@ -47,6 +47,7 @@ WHOLE_STATE_RULES = 5  # a `KeyValue` subclass keeps all attributes, and an upgr
 SAFE_ROLLBACK_RULES = 5  # an atomic command is refused if its rollback would fail or change the state
 AGREEMENT_RULES = 5  # replicas compare the results of a user's commands before a caller hears them
 RENAMED_FIELD_RULES = 5  # an upgrade is refused if a stored dataclass may have a renamed field
+REPLY_LIMIT_RULES = 5  # results of commands that no reply can carry are replaced by errors
 LATEST_RULES = 5
 RequestKey: TypeAlias = tuple[int, int]  # (session, number)
 
