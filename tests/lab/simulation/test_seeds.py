@@ -125,9 +125,9 @@ def test_mixed_seeds_exercise_every_feature_fault_and_operation() -> None:
 def test_core_preset_seeds_do_much_work_at_every_read_consistency_level() -> None:
     setting = Setting(seconds=15.0, presets=("core",))
     plans = {seed: setting.plan(seed) for seed in range(CORE_SEEDS, 10 * CORE_SEEDS)}
-    # Few plans have both leases and lease reads, so two seeds are chosen for that.
+    # Few plans have both leases and lease reads, so some seeds are added for that.
     leasing = [seed for seed, plan in plans.items() if plan.max_clock_drift and Consistency.LEASE in plan.consistencies]
-    totals = run([*range(CORE_SEEDS - 2), *leasing[:2]], setting)
+    totals = run([*range(CORE_SEEDS), *leasing[:8]], setting)
     faults, sums = totals.fault_counts, totals.report_field_sums
     assert faults["lost messages"] > 100 * CORE_SEEDS
     assert faults["duplicated messages"] > 100 * CORE_SEEDS
