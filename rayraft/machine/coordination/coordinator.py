@@ -18,6 +18,7 @@ from rayraft.machine.coordination.locks import LockRequest, LockState
 from rayraft.machine.coordination.part_keys import part_key
 from rayraft.machine.coordination.places import PrimitiveState, process_of
 from rayraft.machine.coordination.pools import CLOSED, SHARED_POOL
+from rayraft.machine.coordination.queued_calls import is_queued_call, keep_answer
 from rayraft.machine.coordination.queues import QueueState
 from rayraft.machine.coordination.registry import KINDS, Primitives
 from rayraft.machine.coordination.retries import Retrying
@@ -142,6 +143,8 @@ class Coordinator(HandleMembers):
             run, _, key = ticket.removeprefix(RUN_OWNER).rpartition("#")
             RunTickets(self._flows(), run, self).notify(key, answer)
         else:
+            if is_queued_call(ticket):
+                keep_answer(self._flows().runs, ticket, answer)
             emit(f"@{process_of(ticket)}", [ticket, answer])
 
     def _where(self, ticket: str) -> str:
@@ -782,10 +785,14 @@ class Coordinator(HandleMembers):
         if ticket not in flows.taken:
             return self._settled(False)
         replies = flows.runs[flows.taken[ticket]].replies
+        if key in replies and replies[key][1] is None:  # an earlier execution's request may still be waiting
+            self.leave(replies.pop(key)[2])
         if key in replies and replies[key][0][:8] == digest[:8]:
             return [replies[key][1]] if replies[key][0] == digest else [replies[key][1], replies[key][0]]
-        if (reply := getattr(self, method)(*args)) is not None:  # a queued request ends with its process
+        if (reply := getattr(self, method)(*args)) is not None:
             replies[key] = [digest, reply]
+        elif method in ("put", "meet") and is_queued_call(args[1]):
+            replies[key] = [digest, None, args[1]]
         return [reply]
 
     @command
