@@ -20,6 +20,8 @@ Decorated = TypeVar("Decorated")
 
 WORKFLOW_SCOPE: ContextVar[Any] = ContextVar("rayraft_scope", default=None)  # see `rayraft.workflows.engine.branch`
 workflow_scope = WORKFLOW_SCOPE.get  # None outside workflows, which is all that a hot path checks
+# Set while a workflow's call makes a request to its run's own coordinator, which keeps the answer with the run.
+TICKET_SUFFIX: ContextVar[str] = ContextVar("rayraft_ticket_suffix", default="")
 _TRAMPOLINES: Final[set[str]] = set()  # see `register_trampoline`
 # The calls behind a workflow's ``.remote`` coroutines, so that `rayraft.get` can start them.
 lazy_calls: WeakKeyDictionary[Any, ObjectCall] = WeakKeyDictionary()
@@ -50,6 +52,10 @@ class CallKey(Protocol):
 
     def last_attempt(self) -> tuple[IdempotencyKey, Any] | None:
         """Return the key and note of an earlier execution's last attempt. Call it before `begin_attempt`."""
+        ...
+
+    def halt_if_refused(self, error: Exception) -> None:
+        """Stop the run if the error says that an earlier execution has used this key with other arguments."""
         ...
 
 

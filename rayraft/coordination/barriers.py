@@ -5,7 +5,7 @@ from __future__ import annotations
 from threading import BrokenBarrierError
 
 from rayraft.client.handle import Handle
-from rayraft.client.interception import recorded
+from rayraft.client.interception import TICKET_SUFFIX, recorded
 from rayraft.client.waiting import LazyCall, WaitGenerator, sync_and_async
 from rayraft.coordination.mailbox import request
 from rayraft.coordination.primitive import Primitive, check_timeout
@@ -43,7 +43,13 @@ class Barrier(Primitive):
         Raise `threading.BrokenBarrierError` if they do not arrive within ``timeout`` seconds, or if one of them exits.
         """
         rank: int | None = yield from request(
-            self._coordinator, "meet", self._place, check_timeout(timeout), self.parties, is_final=True
+            self._coordinator,
+            "meet",
+            self._place,
+            check_timeout(timeout),
+            self.parties,
+            is_final=True,
+            suffix=TICKET_SUFFIX.get(),
         )
         if rank is None:
             raise BrokenBarrierError(

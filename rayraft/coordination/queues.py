@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from rayraft.client.handle import Handle, waits_for_archive
-from rayraft.client.interception import recorded
+from rayraft.client.interception import TICKET_SUFFIX, recorded
 from rayraft.client.waiting import WaitGenerator, sync_and_async
 from rayraft.coordination.mailbox import request
 from rayraft.coordination.payloads import seal_payload
@@ -149,6 +149,7 @@ class Queue(TaskSource[Job]):
             max(0, self.maxsize),
             *extra_args,
             is_final=True,
+            suffix=TICKET_SUFFIX.get(),
         )
         if not response:
             raise queue.Full

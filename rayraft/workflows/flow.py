@@ -372,7 +372,8 @@ class Flow(Primitive):
         """Submit the run to Ray's workers, which execute it even if this process exits. Return this `Flow`.
 
         The workers use this process's Ray runtime environment. ``delay`` postpones the start by a duration or until a
-        `datetime`. An existing run keeps its arguments and switches to this version of the code.
+        `datetime`. An existing run switches to this version of the code. If it has different arguments, this raises
+        BadCall.
         """
         check_delay(delay := seconds_until(delay, backend_for(self._coordinator)))
         if isinstance(scope := CURRENT_WORKFLOW_SCOPE.get(), Branch):
@@ -471,7 +472,7 @@ class Flow(Primitive):
             elif response == CONFLICT and (yield from self._has_equal_arguments()):
                 submission = submission._replace(signature=b"", compared=True)
             elif response is not None:
-                yield from self._report_conflict(parent)
+                yield from self._refuse_conflict(parent)
                 data = b""
             response = yield from send(data, [*submission])
             if response == STALE and parent is not None:
@@ -507,7 +508,8 @@ class Flow(Primitive):
                 return len({digest_of(_run_arguments(call), _comparable_value) for call in calls}) == 1
         return False
 
-    def _report_conflict(self, parent: ParentCall | None) -> WaitGenerator[None]:
+    def _refuse_conflict(self, parent: ParentCall | None) -> WaitGenerator[None]:
+        """Raise BadCall, unless the run has accepted this very call, whose arguments have since changed in place."""
         problem = f"the run {self.name!r} already exists with different arguments"
         advice = "Use another name, or forget() the run first"
         if parent is not None:  # the workflow would go on with a result that belongs to other arguments
@@ -517,7 +519,8 @@ class Flow(Primitive):
             )
         if (yield from self._status())["state"] == FAILED:
             raise BadCall(f"{problem}. It has failed: retry() resumes it with its original arguments. {advice}")
-        log.warning("%s, so the arguments of this call are ignored. %s", problem, advice)
+        if self._is_fresh:
+            raise BadCall(f"{problem}. {advice}. Flow(coordinator, {self.name!r}) refers to the existing run")
 
     # --- inspection and control ---------------------------------------------------------------------------------------
 

@@ -34,14 +34,11 @@ def payment(amount: int) -> Any:
 
 
 @pytest.mark.parametrize("again", [Flow.start, Flow.result], ids=["start", "result"])
-def test_resubmitting_a_started_run_keeps_its_original_arguments(
-    coord: Handle, again: Any, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_resubmitting_a_started_run_keeps_its_original_arguments(coord: Handle, again: Any) -> None:
     run = Flow(coord, "pay", payment, 10).start()
     serve(coord)
-    with contextlib.suppress(TimeoutError):
+    with pytest.raises(BadCall, match="exists with different arguments"):
         getattr(Flow(coord, "pay", payment, 9000), again.__name__)(0)
-    assert "exists with different arguments" in caplog.text
     run.send(True)
     drain(coord)  # without a grace period, the run may be suspended again before it has read the message
     assert run.result() == 10
@@ -65,7 +62,8 @@ def test_resubmitting_a_bound_method_workflow_keeps_the_original_instance(coord:
             return self.amount
 
     run = Flow(coord, "pay", Payment(10).run).start()
-    Flow(coord, "pay", Payment(9000).run).start()
+    with pytest.raises(BadCall, match="different arguments"):
+        Flow(coord, "pay", Payment(9000).run).start()
     serve(coord)
     assert run.result() == 10
 

@@ -150,8 +150,7 @@ def test_repeated_start_compares_arguments_by_value_across_python_versions(
     with monkeypatch.context() as patch:
         patch.setattr(flow, "hash_run_arguments", lambda _: b"the hash in another version")
         Flow(first, "run", relay, Order(Color.RED, Path("/a", "b"))).start(delay=3600)
-    Flow(second, "run", relay, Order(Color.RED, "other")).start(delay=3600)
-    assert "already exists with different arguments" in caplog.text
-    caplog.clear()
+    with pytest.raises(rayraft.BadCall, match="already exists with different arguments"):
+        Flow(second, "run", relay, Order(Color.RED, "other")).start(delay=3600)
     Flow(second, "run", relay, Order(Color.RED, Path("/a/b"))).start(delay=3600)
     assert not caplog.text

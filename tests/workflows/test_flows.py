@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import importlib
 import json
 import sys
@@ -250,7 +251,7 @@ def test_async_tasks_replay_correctly_when_their_interleaving_changes(processes:
     assert sorted(log) == sorted([f"{name}{number}" for name in "abc" for number in range(3)] + ["end"])
 
 
-def test_step_called_from_a_thread_without_the_workflow_context_raises(processes: Processes) -> None:
+def test_step_raises_only_in_a_thread_that_the_workflow_has_not_started(processes: Processes) -> None:
     _, coord = processes.new()
 
     async def main() -> list[Any]:
@@ -258,9 +259,14 @@ def test_step_called_from_a_thread_without_the_workflow_context_raises(processes
 
     assert Flow(coord, "threads", main).result() == [0, 1, 2]
 
-    def lost() -> list[Any]:
+    def pooled() -> list[Any]:
         with ThreadPoolExecutor() as pool:
             return [*pool.map(do, range(3))]
+
+    assert Flow(coord, "pooled", pooled).result() == [0, 1, 2]
+
+    def lost() -> list[Any]:
+        return contextvars.Context().run(pooled)
 
     with pytest.raises(BadCall, match=r"do\.remote"):
         Flow(coord, "lost", lost).result()

@@ -16,7 +16,7 @@ import subprocess
 import sys
 import uuid
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import lru_cache
 from typing import Any, Final
 
@@ -28,6 +28,7 @@ from rayraft.ray import private
 KV_NAMESPACE: Final = "rayraft-environments"  # a namespace in Ray's key-value store
 PACKAGE_PIN_SECONDS: Final = 900  # how long Ray keeps a package that no job or actor refers to
 HASH_ROUNDS: Final = 20_000  # the key is stored on disk, and must not make a secret easy to guess
+KEY_SEPARATOR: Final = "_"  # between the two hashes of a key
 LAUNCHER_JOB_TIMEOUT_SECONDS: Final = 120.0
 LAUNCHER_WORKING_DIR: Final = os.sep  # the launcher's working directory, which Ray adds to the job's import path
 SETUP_HOOK_PREFIX: Final = "ray_runtime_env_func::"  # marks a setup hook that Ray deletes together with its job
@@ -54,8 +55,12 @@ class Environment:
         return json.dumps(asdict(self), sort_keys=True).encode()
 
     def key(self, group: str) -> str:
-        """Return the key of this environment's worker pool, which is the same in every job and Ray cluster."""
-        return _hash(SESSION_DIRECTORY_PATTERN.sub(b"", self.serialize()), group)
+        """Return the key of this environment's worker pool, which is the same in every job and Ray cluster.
+
+        Its second part omits the import path, which differs between the programs of one deployment.
+        """
+        parts = self.serialize(), replace(self, import_path=[]).serialize()
+        return KEY_SEPARATOR.join(_hash(SESSION_DIRECTORY_PATTERN.sub(b"", part), group) for part in parts)
 
     @property
     def packages(self) -> list[str]:
@@ -66,6 +71,14 @@ class Environment:
     @property
     def outlives_job(self) -> bool:
         return not any(value.startswith(SETUP_HOOK_PREFIX) for value in self.runtime_env.get("env_vars", {}).values())
+
+
+def can_replace(key: str, lost_key: str) -> bool:
+    """Return whether an environment may take over the runs of a lost one, because only their import paths differ.
+
+    Keys from 1.3.0 and before have one part, and their runs continue in any environment, as they did then.
+    """
+    return lost_key.partition(KEY_SEPARATOR)[2] in ("", key.partition(KEY_SEPARATOR)[2])
 
 
 @lru_cache(maxsize=16)

@@ -33,7 +33,7 @@ from rayraft.ray.discovery.names import Groups, actor_names, is_worker_of, worke
 from rayraft.ray.machines.scheduling import colocation_options, is_misplaced
 from rayraft.ray.workflows.actors import create_actors, pool_actors, serve_group, was_restarted
 from rayraft.ray.workflows.dispatching import PoolReconciler
-from rayraft.ray.workflows.environment import Environment, find_environment, preserve_environment
+from rayraft.ray.workflows.environment import Environment, can_replace, find_environment, preserve_environment
 from rayraft.ray.workflows.tasks import externalize, launch, wait_releasing_cpus
 from rayraft.workflows.engine.backend import WorkflowBackend
 from rayraft.workflows.engine.execution import RunExecution
@@ -330,7 +330,8 @@ def restore_workers(coordinator: Handle) -> None:
 def resume_workers(coordinator: Handle, *, was_down: bool = False, is_from_backup: bool = False) -> None:
     """Provide workers for the unfinished runs of a group that `rayraft.start` has resumed or found running.
 
-    Runs whose environment this Ray cluster lacks continue in the environment of this process, with a warning.
+    Runs whose environment this Ray cluster lacks continue in that of this process only if it `can_replace` theirs.
+    The others stay in their pool, and the dispatcher stops each one that is due before its environment is back.
     """
     if not is_current_coordinator(coordinator):
         return
@@ -356,12 +357,19 @@ def resume_workers(coordinator: Handle, *, was_down: bool = False, is_from_backu
         and actors.isdisjoint(pool_actors(group, key, pool["generation"]))
         and find_environment(group, key) is None
     }
+    adopted = {key: runs for key, runs in lost.items() if can_replace(own, key.partition(POOL_KEY_SEPARATOR)[0])}
     for modules in {key.partition(POOL_KEY_SEPARATOR)[2] for key in pools.keys() - {DISPATCHER}}:
-        replaced = [key for key in lost if key.partition(POOL_KEY_SEPARATOR)[2] == modules]
+        replaced = [key for key in adopted if key.partition(POOL_KEY_SEPARATOR)[2] == modules]
         if replaced or coordinator.displaced_runs(own + (POOL_KEY_SEPARATOR + modules if modules else "")):
             ensure_workers(coordinator, modules, replaced)
     restore_workers(coordinator)
-    if count := sum(runs for key, runs in lost.items() if key.partition(POOL_KEY_SEPARATOR)[0] != own):
+    if count := sum(lost.values()) - sum(adopted.values()):
+        log.warning(
+            f"{count} unfinished workflow run(s) of {group!r} were started in a runtime environment that this Ray "
+            "cluster does not have. Call rayraft.start from a job with that environment, or move them to this one "
+            "with Flows.upgrade() or Flow.start(). Until then, a run that is due stops with FlowStopped"
+        )
+    if count := sum(runs for key, runs in adopted.items() if key.partition(POOL_KEY_SEPARATOR)[0] != own):
         log.warning(
             f"{count} unfinished workflow run(s) of {group!r} continue in the runtime environment of this program, "
             f"because this Ray cluster does not have the one they were started in. `rayraft flows list {group}` "

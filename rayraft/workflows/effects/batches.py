@@ -65,7 +65,11 @@ class RecordedBatch:
                 packet, plain = each._packet, each._packet.calls[each._position]
                 packet.calls[each._position] = wrapped = key.key.in_batch(number).wrap(plain, "batch", (), {})
                 packet.size += len(wrapped) - len(plain)
-        return self._send()
+        outcomes = self._send()
+        for succeeded, error in outcomes:
+            if not succeeded:
+                key.halt_if_refused(error)
+        return outcomes
 
     def _send(self) -> list[tuple[bool | None, Any]]:
         self._batch.__exit__(None, None, None)

@@ -5,32 +5,27 @@ from __future__ import annotations
 import secrets
 import time
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from rayraft.client.handle import Handle, accepts_keys, group_of
 from rayraft.client.idempotency import IdempotencyKey
 from rayraft.client.waiting import WaitGenerator, wait, wait_async
 from rayraft.errors import BadCall
-from rayraft.machine.coordination.holdings import HOLDING
 from rayraft.machine.idempotency import WORKFLOW_KEYS
-from rayraft.workflows.engine.history import ENTRY_OVERHEAD_BYTES, HistoryEntry
+from rayraft.workflows.engine.history import ENTRY_OVERHEAD_BYTES, FLAG_STRICT, NONCE, HistoryEntry
 from rayraft.workflows.engine.runtime import workflow_runtime
 from rayraft.workflows.outcomes import check_size, pack
 
 if TYPE_CHECKING:
     from rayraft.workflows.engine.execution import HistorySlot, RunExecution
 
-# The history key of the nonce, and the prefix of the notes of transactions. It is stored. These entries are end records
-# without a request, which the coordinator drops at every retry and rewind (`reopen_holdings`), whichever version of
-# rayraft asks for it.
-NONCE: Final = f"{HOLDING}keys"
 PROBE_INTERVAL_SECONDS = 10.0  # while a group refuses keys, because each probe costs a commit
 
 
 class CommandKeys:
     """The idempotency keys of one execution.
 
-    1. Two keys are equal only for equal calls at the same position, with the same nonce and the same cluster ID.
+    1. Two keys are equal only for calls to one method at the same position, with the same nonce and cluster ID.
     2. A history never loses an entry without losing its nonce, so a command whose entry was dropped gets a new key.
     """
 
@@ -55,16 +50,18 @@ class CommandKeys:
             if not self._nonce:
                 stored = self._run.history.entries.get(NONCE)
                 self._nonce, self._is_stored = stored.data if stored else secrets.token_bytes(16), stored is not None
-        # A restored coordinator has the nonce of its backup, but another cluster ID. The hash covers the method and the
-        # arguments, so a command that an edit has put at this position is not mistaken for the earlier one.
-        identity = getattr(group_of(self._run.coordinator), "_cluster_id", ""), claim.key, claim.hash
+        # Without a check of the arguments, a command that an edit has put here must not be taken for the earlier one.
+        call = name if self._run.history.rules.checks_commands else claim.hash
+        # A restored coordinator has the nonce of its backup, but another cluster ID.
+        identity = getattr(group_of(self._run.coordinator), "_cluster_id", ""), claim.key, call
         digest = blake2b(repr(identity).encode(), key=self._nonce, digest_size=16)
-        return CommandKey(self._run, IdempotencyKey(WORKFLOW_KEYS, digest.hexdigest()))
+        return CommandKey(claim, digest.hexdigest())
 
     def store_nonce(self) -> WaitGenerator[None]:
         """Commit the nonce, unless the history has it. Like any entry, it must wait for the `ReplayGate`."""
         if not self._is_stored:
-            yield from _write(self._run, HistoryEntry(NONCE, "idempotency keys", data=self._nonce))
+            flags = FLAG_STRICT if self._run.history.rules.is_strict else 0
+            yield from _write(self._run, HistoryEntry(NONCE, "idempotency keys", data=self._nonce, flags=flags))
             self._is_stored = True
 
     def store_nonce_soon(self) -> None:
@@ -73,17 +70,41 @@ class CommandKeys:
             workflow_runtime.submit(wait_async(self.store_nonce()))
 
 
+class _CheckedKey(IdempotencyKey):
+    """A key whose text is ``HASH/KEY``. The hash goes into the fingerprint, so the group refuses another call."""
+
+    __slots__ = ()
+
+    def wrap(self, call: bytes, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
+        call_hash, _, text = self.text.partition("/")
+        return IdempotencyKey(self.scope, text).wrap(call, f"{method}/{call_hash}", args, kwargs)
+
+
 class CommandKey:
     """The `CallKey` of one call."""
 
-    def __init__(self, run: RunExecution, key: IdempotencyKey) -> None:
-        self._run, self.key = run, key
+    def __init__(self, claim: HistorySlot, text: str) -> None:
+        run = claim.branch.run
+        self._run, self._call, self._text = run, claim.call, text
+        self.key = IdempotencyKey(WORKFLOW_KEYS, text)
+        if run.history.rules.checks_commands:
+            self.key = _CheckedKey(WORKFLOW_KEYS, f"{claim.hash.hex()}/{text}")
         self._attempts = 0
         while self._note_key(self._attempts + 1) in run.history.entries:
             self._attempts += 1
 
     def _note_key(self, attempt: int) -> str:
-        return f"{NONCE}:{self.key.text}:{attempt}"
+        return f"{NONCE}:{self._text}:{attempt}"
+
+    def halt_if_refused(self, error: Exception) -> None:
+        if isinstance(error, BadCall) and self._text in str(error):
+            raise self._run.halt(
+                f"the run {self._run.name!r} now calls {self._call}, but before it was interrupted, it had already "
+                "sent that command with different arguments. Compute random values and times in a step. With run = "
+                f"Flow(coordinator, {self._run.name!r}), run.retry() sends the new command as well, and run.forget() "
+                "starts over",
+                [],
+            )
 
     def last_attempt(self) -> tuple[IdempotencyKey, Any] | None:
         if (entry := self._run.history.entries.get(self._note_key(self._attempts))) is None:

@@ -7,26 +7,29 @@ import copy
 import logging
 from collections.abc import Callable, Generator
 from contextlib import suppress
+from contextvars import copy_context
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from rayraft.client.handle import Group, Handle, Method, is_same_group, is_waiting
-from rayraft.client.interception import CallKey, ObjectCall, as_operation
+from rayraft.client.interception import TICKET_SUFFIX, CallKey, ObjectCall, as_operation
 from rayraft.client.unretrieved import ErrorTracker
 from rayraft.client.waiting import LazyCall, SyncOrAsync, Waitable, WaitableFuture, WaitGenerator, wait, wait_async
 from rayraft.coordination.coordinator_check import is_current_coordinator
 from rayraft.coordination.held import HoldingRequest
 from rayraft.coordination.workflow_scope import HoldingT
 from rayraft.errors import CommandTimeout
+from rayraft.machine.coordination.queued_calls import ticket_suffix
 from rayraft.machine.coordination.runs import DEDUPLICATED_COMMANDS
 from rayraft.workflows.effects.batches import RecordedBatch
+from rayraft.workflows.effects.command_keys import CommandKey
 from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.workflows.engine.history import HistoryEntry
 from rayraft.workflows.engine.recording import EFFECT, WAIT
 from rayraft.workflows.engine.results import RecordedResult
 from rayraft.workflows.engine.step_calls import history_entry_for_outcome
 from rayraft.workflows.outcomes import Outcome, pack
-from rayraft.workflows.values.call_identity import call_hash
+from rayraft.workflows.values.call_identity import HASH_BYTES, call_hash
 
 if TYPE_CHECKING:
     from rayraft.workflows.engine.execution import HistorySlot
@@ -92,6 +95,7 @@ class CallResult(RecordedResult):
         run = scope.run
         self._call, self._is_abandoned = call, False
         self._retrieved = set()
+        self._applied_hash = b""  # that of the other arguments with which an earlier execution has sent the command
         self._claim: HistorySlot = run.claim_history_slot(
             scope,
             call.name,
@@ -100,7 +104,7 @@ class CallResult(RecordedResult):
             is_step=False,
             has_effect=not call.is_query,
             is_query=call.is_query,
-            checks_arguments=False,
+            checks_arguments=run.history.rules.checks_commands and not call.is_query,
         )
         super().__init__(self._claim)
         if (entry := self._claim.entry) is not None and entry.hash != self._claim.hash:
@@ -241,7 +245,21 @@ class CallResult(RecordedResult):
             if call.keyed_operation is not None:
                 return (yield from call.keyed_operation(key, *call.args, **call.kwargs))
         steps = call.operation(*call.args, **call.kwargs)
-        return (yield from steps if call.is_query else deduplicated(self._claim, call, steps, key))
+        return (yield from steps if call.is_query else deduplicated(self._claim, call, steps, key, self._note_applied))
+
+    def _note_applied(self, applied_hash: bytes) -> None:
+        if self.run.history.rules.checks_commands:
+            self._applied_hash = applied_hash
+        else:
+            warn_of_changed_arguments(self._claim, self._call.name)
+
+    def _halt_on_applied_call(self, outcome: Outcome) -> WaitGenerator[None]:
+        """Record the command as it was applied, and stop as for any entry that the workflow does not match."""
+        run = self.run
+        entry = self._entry_for(outcome)._replace(hash=self._applied_hash, call=f"{self._call.name}(...)")
+        yield from run.recorder.commit(run.history.assign_seq(entry), None)
+        run.raise_if_stopped()
+        raise run.halt_on_mismatch(entry, f"calls {self._claim.call} with different arguments there")
 
     # --- recording ----------------------------------------------------------------------------------------------------
 
@@ -251,7 +269,11 @@ class CallResult(RecordedResult):
         try:
             outcome = Outcome((yield from steps))
         except Exception as error:
+            if isinstance(self._command_key, CommandKey):
+                self._command_key.halt_if_refused(error)
             outcome = Outcome(error=error)
+        if self._applied_hash:
+            yield from self._halt_on_applied_call(outcome)
         if previous is not None:
             # Record calls in order, or a replay could repeat a write after the one that overwrote it. The background
             # loop sends entries in order, so only a thread has to wait for the commit.
@@ -323,17 +345,24 @@ def _snapshot(argument: Any) -> Any:
 
 
 def deduplicated(
-    claim: HistorySlot, call: ObjectCall, steps: WaitGenerator[Any], key: CallKey | None
+    claim: HistorySlot,
+    call: ObjectCall,
+    steps: WaitGenerator[Any],
+    key: CallKey | None,
+    on_changed: Callable[[bytes], None],
 ) -> WaitGenerator[Any]:
     """Run a primitive's method, which sends at most one of the `DEDUPLICATED_COMMANDS`.
 
     The run's own coordinator keeps that command's reply with the run. Another coordinator gets the ``key``.
+    ``on_changed`` gets the hash of the original call if the reply belongs to other arguments.
     """
+    context = copy_context()
+    context.run(TICKET_SUFFIX.set, ticket_suffix(claim.branch.run.name))
     try:
-        awaited = next(steps)
+        awaited = context.run(next, steps)
         while True:
             try:
-                value = yield from _wait_for(claim, call, awaited, key)
+                value = yield from _wait_for(claim, call, awaited, key, on_changed)
             except BaseException as error:
                 awaited = steps.throw(error)
             else:
@@ -342,7 +371,9 @@ def deduplicated(
         return end.value
 
 
-def _wait_for(claim: HistorySlot, call: ObjectCall, awaited: Any, key: CallKey | None) -> WaitGenerator[Any]:
+def _wait_for(
+    claim: HistorySlot, call: ObjectCall, awaited: Any, key: CallKey | None, on_changed: Callable[[bytes], None]
+) -> WaitGenerator[Any]:
     run, method = claim.branch.run, awaited._method if isinstance(awaited, LazyCall) else None
     if not isinstance(method, Method) or (name := method._name) not in DEDUPLICATED_COMMANDS:
         return (yield awaited)
@@ -358,11 +389,12 @@ def _wait_for(claim: HistorySlot, call: ObjectCall, awaited: Any, key: CallKey |
     if not response:
         raise run.stop_execution()
     if len(response) > 1:
-        warn_of_changed_arguments(claim, call.name)
+        on_changed(response[1][HASH_BYTES:])
     return response[0]
 
 
 def warn_of_changed_arguments(claim: HistorySlot, original: str) -> None:
+    """Report the mismatch in a history that predates `HistoryRules.checks_commands`."""
     log.warning(
         f"the replay of the run {claim.branch.run.name!r} does not send {claim.call}: it already called {original} "
         "at that position with different arguments, and reuses that outcome. Compute random values and times in a "

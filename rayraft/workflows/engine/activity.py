@@ -22,6 +22,7 @@ class ActiveBranches:
         self.event_loops: dict[Any, ReplayLoop] = {}
         self.in_executors: dict[int, Branch] = {}  # the branches running in the loops' executors, by thread
         self.user_threads: dict[threading.Thread, list[Branch]] = {}  # with the branches that have started in each
+        self.started_threads: dict[Branch, bool] = {}  # unfinished threads and pool jobs, and whether each is a daemon
         self.idle_at_version = -1  # that of the last branch to wait; see `RunExecution.on_idle`
         self._lock = threading.Lock()
 
@@ -49,9 +50,14 @@ class ActiveBranches:
         self.user_threads.setdefault(threading.current_thread(), []).append(branch)
         return branch
 
+    def busy_threads(self) -> list[Branch]:
+        """Return the unfinished threads and pool jobs, except daemon threads that have made no call."""
+        return [each for each, is_daemon in [*self.started_threads.items()] if not is_daemon or each.has_made_calls]
+
     def unfinished(self, *, threads_only: bool) -> list[Branch]:
         """Return the branches, other than the root, that may make further calls."""
         found = [each for thread, started in [*self.user_threads.items()] if thread.is_alive() for each in started]
+        found += self.busy_threads()
         for loop in [*self.event_loops.values()]:
             found += *loop.jobs, *(() if threads_only else loop.task_branches)
         return found

@@ -56,6 +56,8 @@ class Branch:
     @property
     def interceptor(self) -> Interceptor | None:
         """Records its calls to handles and primitives. See `rayraft.client.interception`."""
+        if self.run.is_over and self.run.cancellation.has_returned and self.run.branches.started_threads.get(self):
+            return None  # a daemon thread has outlived its run
         return self.make_interceptor(self) if self.run.history.rules.records_calls else None
 
     @property
@@ -66,6 +68,10 @@ class Branch:
     def position(self) -> tuple[int, int]:
         """The number of its steps, and of the branches that it has created since the last one."""
         return self._step_count, self._children
+
+    @property
+    def has_made_calls(self) -> bool:
+        return bool(self._event_log)
 
     def lineage(self) -> Iterator[Branch]:
         """Yield this branch and its ancestors."""
@@ -83,10 +89,11 @@ class Branch:
         self._decision_count += 1
         return f"{INTERNAL}{self.path}:{self._step_count}.{self._decision_count}"
 
-    def spawn_child_branch(self, *, is_task: bool) -> Branch:
-        """Return the branch for a task or thread that this branch is creating."""
-        self._children += 1
-        child = Branch(self.run, None, self, f"{self._step_count}.{self._children}")
+    def spawn_child_branch(self, *, is_task: bool, name: str = "") -> Branch:
+        """Return the branch for a task or thread that this branch is creating. A named one takes no position."""
+        if not name:
+            self._children += 1
+        child = Branch(self.run, None, self, name or f"{self._step_count}.{self._children}")
         child.is_task = is_task
         child.is_cancelled = self.is_cancelled
         child.has_seen_new_result = self.has_seen_new_result

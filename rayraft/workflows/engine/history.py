@@ -21,18 +21,25 @@ FLAG_LEGACY_KEYS: Final = 16  # the run names its branches like versions that pr
 FLAG_CONCURRENT_MUTATIONS: Final = 32  # the changes may include those of other tasks
 FLAG_SKIP_ARGUMENT_CHECK: Final = 64  # other tasks may have changed the arguments, so a replay ignores their hash
 FLAG_OWNED_CHILDREN: Final = 128  # the history's rules are of at least that generation
+FLAG_STRICT: Final = 256  # the history began after 1.3.0, so its rules are `HistoryRules.is_strict`
 
 # Key prefix, followed by the sequence number and key of a completed step that a retry drops.
 REUSABLE_STEP_PREFIX: Final = f"{INTERNAL}spare:"
 # Key prefixes of markers. They are followed by the key of a step that a retry drops although later steps remain, by the
 # key of a pending wait for a message or a run, and by the name given to `rayraft.patched`.
 DROPPED_STEP_PREFIX, WAIT_PREFIX, PATCH_PREFIX = f"{INTERNAL}dropped:", f"{INTERNAL}waiting:", f"{INTERNAL}patch:"
+# The key of the nonce of `CommandKeys`, and the prefix of the notes of transactions. It is stored. These are end
+# records without a request, which the coordinator drops at every retry and rewind (`reopen_holdings`), whichever
+# version of rayraft asks for it.
+NONCE: Final = f"{HOLDING}keys"
 # A replay need not reach these.
 UNPOSITIONED_PREFIXES: Final = HOLDING, REUSABLE_STEP_PREFIX, DROPPED_STEP_PREFIX, PATCH_PREFIX
 # The size of a history is that of its entries' data, plus an estimate for each entry's key, call and header.
 HISTORY_WARNING_BYTES, HISTORY_LIMIT_BYTES, ENTRY_OVERHEAD_BYTES = 64 << 20, 256 << 20, 200
 NO_HASH: Final = bytes(8)
-_HEADER: Final = struct.Struct(">8sBQ")  # the hash of the call, the flags and the sequence number
+# The hash of the call, the low and high byte of the flags, and the sequence number. Up to 1.3.0, that number filled the
+# last eight bytes.
+_HEADER: Final = struct.Struct(">8sBB3xI")
 
 
 class HistoryEntry(NamedTuple):
@@ -51,12 +58,12 @@ class HistoryEntry(NamedTuple):
         call, header, succeeded, data, _ = step
         if len(header) != _HEADER.size:  # a message or arguments, or a step with a bare hash
             return cls(key, call, header, succeeded, data, FLAG_LEGACY_KEYS if header else 0)
-        digest, flags, seq = _HEADER.unpack(header)
-        return cls(key, call, digest, succeeded, data, flags, seq)
+        digest, low_flags, high_flags, seq = _HEADER.unpack(header)
+        return cls(key, call, digest, succeeded, data, high_flags << 8 | low_flags, seq)
 
     @property
     def header(self) -> bytes:
-        return _HEADER.pack(self.hash, self.flags, self.seq)
+        return _HEADER.pack(self.hash, self.flags & 0xFF, self.flags >> 8, self.seq)
 
     @property
     def is_step(self) -> bool:
@@ -92,7 +99,8 @@ class History:
             generation = ORIGINAL
         elif ordered:
             generation = max(generation, OWNED_CHILDREN)
-        self.rules = HistoryRules(generation)
+        strict = [entry.flags & FLAG_STRICT for entry in self.entries.values() if entry.seq or entry.key == NONCE]
+        self.rules = HistoryRules(generation, is_strict=not strict or any(strict))
         self.last_seq = self.last_loaded_seq = max((entry.seq for entry in self.entries.values()), default=0)
         self.has_gaps = len(ordered) < self.last_seq  # a retry has dropped entries, or a crash has lost one
         self.size = self.loaded_size = sum(len(entry.data) + ENTRY_OVERHEAD_BYTES for entry in self.entries.values())
@@ -124,6 +132,7 @@ class History:
             self._in_flight[self.last_seq] = None
             flags = entry.flags | (FLAG_LEGACY_KEYS if self.has_legacy_keys else 0)
             flags |= FLAG_OWNED_CHILDREN if self.rules.generation >= OWNED_CHILDREN else 0
+            flags |= FLAG_STRICT if self.rules.is_strict else 0
             return HistoryEntry(*entry[:5], flags, self.last_seq)
 
     def finish_commit(self, entry: HistoryEntry, *, committed: bool) -> None:

@@ -13,7 +13,7 @@ ORIGINAL, OWNED_CHILDREN = 0, 1
 class HistoryRules:
     """The rules that a history began with. It keeps them until its run ends or continues as new."""
 
-    def __init__(self, generation: int) -> None:
+    def __init__(self, generation: int, *, is_strict: bool) -> None:
         self.generation: Final = generation
 
         self.hashes_child_arguments: Final = generation >= OWNED_CHILDREN
@@ -27,3 +27,7 @@ class HistoryRules:
         self.durable_backoff: Final = generation >= RECORDED_CALLS
         self.suspends_asyncio_sleep: Final = generation >= RECORDED_CALLS
         self.records_expired_scopes: Final = generation >= RECORDED_CALLS  # of anyio
+
+        self.is_strict: Final = is_strict and self.records_calls  # see `FLAG_STRICT`
+        self.checks_commands: Final = self.is_strict  # a command with other arguments stops the replay
+        self.adopts_threads: Final = self.is_strict  # see `rayraft.workflows.engine.threads`

@@ -55,6 +55,7 @@ class Suspender:
         pause = self._next_suspension()
         is_busy = (
             self._run.branches.in_executors
+            or self._run.branches.busy_threads()
             or any(thread.is_alive() for thread in [*self._run.branches.user_threads])
             or not self._run.history.is_settled
             or (self._run.holdings.needs_process and not is_deadlocked)

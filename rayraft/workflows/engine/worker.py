@@ -26,6 +26,7 @@ from rayraft.workflows.engine.execution import RunExecution, RunHost
 from rayraft.workflows.engine.failures import causes_of
 from rayraft.workflows.engine.remote_steps import call_here
 from rayraft.workflows.engine.runtime import backend_for, workflow_runtime
+from rayraft.workflows.engine.threads import adopt_threads
 from rayraft.workflows.outcomes import (
     Outcome,
     check_size,
@@ -127,6 +128,7 @@ def _execute(run: RunExecution, call: Call | None) -> Outcome:
         function, args, kwargs = _load_run_code(run, call)
         run.branches.root.owner_thread_or_task = current_task_or_thread()
         run.implicit_inputs.register_run_arguments(function, args, kwargs)
+        adopt_threads()
         run.classes.namespace = getattr(function, "__globals__", {})
         with replay_loops, LegacyStepKeys().as_root() if run.history.has_legacy_keys else nullcontext():
             outcome = Outcome(call_here(function, args, kwargs, run.branches.root))
@@ -172,6 +174,7 @@ def _join_steps(run: RunExecution, outcome: Outcome) -> Outcome:
     run.branches.root.owner_thread_or_task = current_task_or_thread()
     if outcome.error is None or _continuation(outcome.error):
         if not run.branches.root.is_cancelled:
+            _join_threads(run)
             run.cancellation.has_returned = outcome.error is None
             for step in [*run.steps.unawaited]:
                 step.result()
@@ -188,6 +191,12 @@ def _join_steps(run: RunExecution, outcome: Outcome) -> Outcome:
         run.cancellation.raise_at(run.branches.root, "end")
         run.wait(run.branches.root, lambda: not run.recorder.has_pending_steps, "end")
     return outcome
+
+
+def _join_threads(run: RunExecution) -> None:
+    """Wait for the workflow's threads and pool jobs, except daemon threads, as Python does before it exits."""
+    threads = run.branches.started_threads
+    run.wait(run.branches.root, lambda: all([*threads.values()]) or run.cancellation.reason)
 
 
 def _continuation(error: BaseException) -> ContinueAsNew | None:

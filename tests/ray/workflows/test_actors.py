@@ -172,6 +172,15 @@ def test_runtime_env_key_does_not_depend_on_the_ray_session() -> None:
     assert key("session_1", "live") == key("session_2", "live") != key("session_1", "test")
 
 
+def test_only_an_environment_with_the_same_settings_takes_over_runs() -> None:
+    def key(region: str, path: str) -> str:
+        return Environment({"env_vars": {"REGION": region}}, [path], None).key("coord")
+
+    assert environment.can_replace(key("eu", "/admin"), key("eu", "/app"))
+    assert not environment.can_replace(key("us", "/app"), key("eu", "/app"))
+    assert environment.can_replace(key("us", "/app"), "0123456789abcdef"), "a key from 1.3.0"
+
+
 def test_runtime_env_is_not_saved_without_a_connection_to_ray(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ray.experimental.internal_kv.global_gcs_client", None)
     assert not preserve_environment("coord", "a", Environment({}, [], None))

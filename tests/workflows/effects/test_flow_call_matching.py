@@ -28,22 +28,6 @@ def varying(first: Any, later: Any) -> Any:
     return first if log.count("execution") == 1 else later
 
 
-def write_fresh_key(kv: Any, how: str) -> None:
-    if how == "batch":
-        with kv.batch() as batch:
-            batch.increment(uuid4().hex)
-    else:
-        (kv.put.remote if how == "remote" else kv.put)(uuid4().hex, 1)
-        kv.get("written")
-
-
-@pytest.mark.parametrize("how", ["blocking", "remote", "batch"])
-def test_a_command_with_new_arguments_warns_and_is_not_repeated(coord: Any, kv: Any, how: str, caplog: Any) -> None:
-    crashed_after(coord, write_fresh_key, kv, how).result()
-    assert len([*rayraft.iterate(kv)]) == 1
-    assert caplog.text.count("with different arguments") == 1
-
-
 def change_method(kv: Any, is_batched: bool) -> None:
     with kv.batch() as batch:
         getattr(batch if is_batched else kv, varying("put", "increment"))("n", 1)
@@ -56,7 +40,7 @@ def test_a_different_command_stops_the_replay(coord: Any, kv: Any, is_batched: b
     assert kv.get("n") == 1
 
 
-def test_an_unrecorded_put_with_new_arguments_is_not_repeated(coord: Any, monkeypatch: Any, caplog: Any) -> None:
+def test_an_unrecorded_put_with_new_arguments_stops_the_run(coord: Any, monkeypatch: Any) -> None:
     def die(*_: Any) -> None:
         raise Crash
 
@@ -65,8 +49,11 @@ def test_an_unrecorded_put_with_new_arguments_is_not_repeated(coord: Any, monkey
         patch.setattr(Recorder, "write", die)
         with pytest.raises(Crash):
             run.result()
-    assert (run.result(), jobs.qsize()) == (True, 1)
-    assert "with different arguments" in caplog.text
+    with pytest.raises(rayraft.FlowStopped, match="with different arguments"):
+        run.result()
+    assert jobs.qsize() == 1
+    assert run.retry()
+    assert (run.result(), jobs.qsize()) == (True, 2)
 
 
 def unrecorded(function: Any, *args: Any) -> None:

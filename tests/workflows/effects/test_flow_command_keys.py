@@ -369,12 +369,9 @@ def test_a_restored_coordinator_has_its_own_keys(coord: Any, kv: Any, monkeypatc
     assert run.result() == 2
 
 
-@pytest.mark.parametrize(
-    "edited", [lambda kv: kv.put("m", 1), lambda kv: kv.increment("m")], ids=["method", "arguments"]
-)
-def test_another_command_at_the_same_position_is_applied(coord: Any, kv: Any, edited: Any) -> None:
+def test_another_method_at_the_same_position_is_applied(coord: Any, kv: Any) -> None:
     interrupted(Flow(coord, "run", count, kv))
-    Flow(coord, "run", edited, kv).result()
+    Flow(coord, "run", lambda kv: kv.put("m", 1), kv).result()
     assert (kv.get("n"), kv.get("m")) == (1, 1)
 
 

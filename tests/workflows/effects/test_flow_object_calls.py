@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Iterator
 from concurrent.futures import CancelledError
 from datetime import datetime
@@ -57,7 +56,7 @@ def bump(kv: Any) -> Any:
 def batched(kv: Any) -> Any:
     with pytest.raises(TypeError), kv.batch() as batch:  # noqa: PT012
         result = batch.increment("n")
-        batch.put("at", time.time())
+        batch.put("at", 1.8e9)
         failed = batch.increment("n", "text")
     with pytest.raises(TypeError):
         failed.result()
@@ -155,8 +154,9 @@ def report(coord: Any) -> None:
     Queue(coord, "reports").put({"at": 1.8e9 + execution, "seen": [datetime(2027, 1, 1, microsecond=execution)]})
 
 
-def test_timestamps_in_arguments_may_differ_on_replay(coord: Any) -> None:
-    crashed_after(coord, report, coord).result()
+def test_a_new_timestamp_in_arguments_stops_the_replay(coord: Any) -> None:
+    with pytest.raises(rayraft.FlowStopped, match="now calls"):
+        crashed_after(coord, report, coord).result()
     reports = Queue(coord, "reports")
     assert (log.count("report"), reports.qsize(), reports.get()["at"]) == (2, 1, 1.8e9 + 1)
 
