@@ -11,8 +11,8 @@ from typing import Any, Final
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.coordination.barriers import BROKEN
 from rayraft.machine.coordination.runs import Run
+from rayraft.machine.wire.requests import QUEUED_CALL_RULES
 
-QUEUED_CALL_RULES: Final = 5
 _RUN_MARK: Final = "~run:"  # logs contain it
 
 

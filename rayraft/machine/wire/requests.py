@@ -40,6 +40,7 @@ EXIT_RULES = 4  # a command gets BadCall if it calls Ray to end its process, or 
 KEPT_VALUE_RULES = 5  # a change through a kept reference to a `DiskDict` value is stored
 RESHARD_RULES = 5  # a move reloads every object that has state hooks
 ISOLATION_RULES = 5  # a shard refuses and reverts a command that uses a `by_key` row of another key
+QUEUED_CALL_RULES = 5  # a coordinator keeps the answer to a workflow's waiting request with its run
 GLOBAL_RULES = 5  # an upgrade keeps changed globals, and an atomic command rolls them and class attributes back
 AMBIENT_RULES = 5  # clocks and random sources answer from the entry, and a command cannot submit Ray work
 DEFINITION_RULES = 5  # a group stores each script class in arguments once, and refuses other definitions of it
