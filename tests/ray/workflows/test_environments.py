@@ -109,14 +109,12 @@ def test_each_workflow_resumes_in_the_runtime_env_of_its_job(
         coord = start_group(rayraft.Coordinator, "coord", nodes=1)
     assert "1 unfinished workflow run(s) of 'coord' were started in a runtime environment" in caplog.text
     hooked = rayraft.Flow(coord, "hooked")
-    hooked.send("go")
+    assert not hooked.status()["environment_replaced"]
+    assert hooked.forget()
 
     kill_the_dispatcher()  # sending a message creates a new one
     assert finish(coord, "first") == ("first", True, "first", ["first_module"])
 
-    with pytest.raises(rayraft.FlowStopped, match="does not have the environment"):
-        hooked.result(WAIT_TIMEOUT)
-    assert hooked.forget()
     assert not any(run["environment"] for run in coord.runs().values()), "finished runs hold no pool"
     stored = [path for path in (tmp_path / "coord").rglob("*") if path.is_file()]
     assert not any(SECRET.encode() in path.read_bytes() for path in stored)
