@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextvars
 import itertools
 import threading
 import time
@@ -247,7 +248,7 @@ class Thread(threading.Thread):
         self._action = action
         self._found: Any = None
         self._error: BaseException | None = None
-        self.start()
+        contextvars.Context().run(self.start)  # it stands for another process, even if a workflow creates it
 
     def run(self) -> None:
         try:
