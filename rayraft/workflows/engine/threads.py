@@ -67,7 +67,8 @@ def _adopting_scope(caller: FrameType | None) -> Branch | None:
 @functools.cache
 def adopt_threads() -> None:
     """Wrap the two methods that start work in a thread. They behave as before outside workflow functions."""
-    start, submit = threading.Thread.start, ThreadPoolExecutor.submit
+    start = threading.Thread.start
+    submit: Callable[..., Future[Any]] = ThreadPoolExecutor.submit
 
     @functools.wraps(start)
     def start_in_run(thread: threading.Thread) -> None:
@@ -76,7 +77,9 @@ def adopt_threads() -> None:
             return start(thread)
         target, arguments = getattr(thread, "_target", None) or type(thread), getattr(thread, "_args", ())
         is_sequence = isinstance(arguments, (tuple, list))  # an iterator belongs to the thread
-        branch = _ThreadBranch(scope, target, arguments if is_sequence else (), is_daemon=thread.daemon)
+        # An installed package may keep a thread until the process exits, as joblib does, so a run cannot wait for it.
+        is_daemon = thread.daemon or "-packages" in sys._getframe(1).f_code.co_filename
+        branch = _ThreadBranch(scope, target, arguments if is_sequence else (), is_daemon=is_daemon)
         run = thread.run
 
         def run_in_branch() -> None:
