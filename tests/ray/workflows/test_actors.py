@@ -181,6 +181,26 @@ def test_only_an_environment_with_the_same_settings_takes_over_runs() -> None:
     assert environment.can_replace(key("us", "/app"), "0123456789abcdef"), "a key from 1.3.0"
 
 
+@pytest.mark.parametrize("region", ["eu", "us"])
+def test_restart_moves_runs_only_to_an_equal_runtime_env(
+    coord: Handle, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, region: str
+) -> None:
+    pool = Environment({"env_vars": {"REGION": "eu"}}, ["/app"], None).key(coord.name)
+    coord.open_pool(pool, time.time())
+    coord.begin_run("run", b"code", time.time(), 0.0, pool)
+    monkeypatch.setattr(Environment, "current", lambda: Environment({"env_vars": {"REGION": region}}, [], None))
+    monkeypatch.setattr(workers, "actor_names", list)
+    monkeypatch.setattr(workers, "find_environment", lambda *_: None)
+    monkeypatch.setattr(workers, "restore_workers", Mock())
+    monkeypatch.setattr(workers, "ensure_workers", ensure := Mock())
+    workers.resume_workers(coord)
+    assert [call.args[2] for call in ensure.call_args_list] == ([[pool]] if region == "eu" else [])
+    assert ("1 unfinished workflow run(s)" in caplog.text, "were started in a runtime" in caplog.text) == (
+        True,
+        region == "us",
+    )
+
+
 def test_runtime_env_is_not_saved_without_a_connection_to_ray(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ray.experimental.internal_kv.global_gcs_client", None)
     assert not preserve_environment("coord", "a", Environment({}, [], None))
