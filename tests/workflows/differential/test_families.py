@@ -53,8 +53,8 @@ def detached_children_expire(patch: pytest.MonkeyPatch) -> None:
 
 
 def names_are_reused_with_other_arguments(patch: pytest.MonkeyPatch) -> None:
-    report = Flow._report_conflict
-    patch.setattr(Flow, "_report_conflict", lambda self, parent: report(self, None))
+    report = Flow._refuse_conflict
+    patch.setattr(Flow, "_refuse_conflict", lambda self, parent: report(self, None))
 
 
 def each_wait_records_every_child(patch: pytest.MonkeyPatch) -> None:
