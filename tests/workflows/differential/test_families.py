@@ -53,8 +53,7 @@ def detached_children_expire(patch: pytest.MonkeyPatch) -> None:
 
 
 def names_are_reused_with_other_arguments(patch: pytest.MonkeyPatch) -> None:
-    report = Flow._refuse_conflict
-    patch.setattr(Flow, "_refuse_conflict", lambda self, parent: report(self, None))
+    patch.setattr(Flow, "_refuse_conflict", lambda self, parent: iter(()))
 
 
 def each_wait_records_every_child(patch: pytest.MonkeyPatch) -> None:
