@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from rayraft.coordination.queues import Queue as Queue
     from rayraft.coordination.tasks import Failure as Failure
     from rayraft.errors import AccessDenied as AccessDenied
+    from rayraft.errors import AlreadyApplied as AlreadyApplied
     from rayraft.errors import ArchiveError as ArchiveError
     from rayraft.errors import ArchiveFenced as ArchiveFenced
     from rayraft.errors import ArchiveInUse as ArchiveInUse
@@ -175,6 +176,7 @@ _MODULE_BY_NAME = {
     "wait_first": "rayraft.workflows.steps",
     "Failure": "rayraft.coordination.tasks",
     "AccessDenied": "rayraft.errors",
+    "AlreadyApplied": "rayraft.errors",
     "ArchiveError": "rayraft.errors",
     "ArchiveFenced": "rayraft.errors",
     "ArchiveInUse": "rayraft.errors",

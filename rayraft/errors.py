@@ -26,7 +26,7 @@ class CommandTimeout(RayraftError, TimeoutError):
 
 
 class Overloaded(RayraftError):
-    """Too many calls are in flight, and no capacity became available within the timeout. The call was not sent."""
+    """Too many calls are in flight, or the group has no room for another idempotency key. The call had no effect."""
 
 
 class SessionExpired(RayraftError):
@@ -39,6 +39,10 @@ class SessionExpired(RayraftError):
 
 class CommandFailed(RayraftError):
     """The method raised an exception that the caller cannot receive or unpickle, or the command was skipped."""
+
+
+class AlreadyApplied(CommandFailed):
+    """A command with this idempotency key has already run and was not repeated, but its result is no longer stored."""
 
 
 class QueryAborted(RayraftError):

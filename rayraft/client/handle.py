@@ -23,6 +23,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol, cast
 from uuid import UUID
 
+from rayraft.client import task_key_uses
 from rayraft.client.client import WRONG_SHARD_MESSAGE, Client
 from rayraft.client.config import ClientConfig, check_timeout
 from rayraft.client.durability import ARCHIVE, QUORUM, check_durability
@@ -182,7 +183,7 @@ class Handle:
                 independently, so the command is not atomic. It has no effect until the object is sharded.
             idempotency_key: Identifies one command or batch, so that it is safe to send again from any process. If the
                 group has seen the key, it returns the first outcome, or raises BadCall if that was another call. A
-                group remembers the last 100,000 keys. Queries ignore the key. In a Ray task, use `rayraft.task_key`.
+                key lasts for at least an hour. Queries ignore the key. In a Ray task, use `rayraft.task_key`.
 
         Raises:
             BadConfiguration: A value is invalid, or ``read`` conflicts with ``max_staleness_s`` or ``durability``, or
@@ -208,6 +209,8 @@ class Handle:
             chunked = self._chunked
         key = self._key if idempotency_key is None else IdempotencyKey.of(idempotency_key)
         check_not_chunked(key, chunked)
+        if key is not None and idempotency_key is not None:
+            task_key_uses.check_use(self.name, key.text)
         return type(self)(access, self._group, timeout, reads, fence, on_trace, chunked, key)
 
     def _shards(self) -> list[Handle]:

@@ -11,11 +11,10 @@ from rayraft.errors import BadConfiguration
 from rayraft.machine.calls import encode_keyed
 from rayraft.machine.hashing.content import state_content
 from rayraft.machine.hashing.digest import digest_of
-from rayraft.machine.idempotency import USER_KEYS
+from rayraft.machine.idempotency import FINGERPRINT_BYTES, USER_KEYS
 from rayraft.machine.pickling.external_objects import foreign_identity
 from rayraft.util.lazy import load_if_ray_is_imported
 
-FINGERPRINT_BYTES = 8
 # The ID of a Ray task: its own part, no actor, and a job's number. Those of actor calls are unique across clusters.
 _TASK_ID = re.compile(r"[0-9a-f]{16}f{24}[0-9a-f]{6}00", re.IGNORECASE)
 
@@ -25,6 +24,7 @@ ray_session_name: Callable[[], str] = str  # `rayraft.ray.task_keys` replaces th
 class IdempotencyKey(NamedTuple):
     scope: int
     text: str
+    type_letter: bytes = b""  # tells an integer or bytes from the string with the same text
 
     @classmethod
     def of(cls, given: object) -> IdempotencyKey:
@@ -38,7 +38,8 @@ class IdempotencyKey(NamedTuple):
             )
         text = str.__str__(given) if isinstance(given, str) else str(given)
         text += _cluster_suffix(given)
-        return cls(USER_KEYS, text.encode(errors="backslashreplace").decode())
+        type_letter = b"i" if isinstance(given, int) else b"b" if isinstance(given, bytes) else b""
+        return cls(USER_KEYS, text.encode(errors="backslashreplace").decode(), type_letter)
 
     def in_batch(self, position: int) -> IdempotencyKey:
         """Return the key of a batch's command. The first has the key itself, so a single call cannot reuse it."""
@@ -51,7 +52,8 @@ class IdempotencyKey(NamedTuple):
         keys belong to one call by construction, so they are spared that cost.
         """
         identity = (method, args, sorted(kwargs.items())) if self.scope == USER_KEYS else method
-        return encode_keyed(self.scope, self.text, digest_of(identity, _content)[:FINGERPRINT_BYTES], call)
+        fingerprint = digest_of(identity, _content)[:FINGERPRINT_BYTES] + self.type_letter
+        return encode_keyed(self.scope, self.text, fingerprint, call)
 
 
 def _cluster_suffix(key: str | bytes | int | UUID) -> str:

@@ -32,7 +32,6 @@ from rayraft.client.trace import CommandTrace
 from rayraft.client.unretrieved import ErrorTracker
 from rayraft.errors import BadCall, CommandTimeout
 from rayraft.machine.calls import Raised, decode_results, unwrap_result, warn_once
-from rayraft.machine.idempotency import LATE_RETRY_WARNING
 from rayraft.machine.pickling.arguments import PLAIN_TYPES
 from rayraft.util.parameters import ANY_DURATION, Duration, normalize_arguments
 from rayraft.util.per_process import current_process
@@ -46,7 +45,6 @@ else:
 
 WITHDRAWN_CALL = b""  # placeholder for a call withdrawn before sending; an encoded call is never empty
 MAX_SCANNED_BYTES = 4096  # searching a larger reply for errors costs more than an `ErrorTracker`
-_LATE_RETRY_WARNING = LATE_RETRY_WARNING.encode()
 _PICKLE_FIRST_BYTE = 0x80  # any other reply is MessagePack
 NO_POSITION = -1  # matches no call in a packet
 _allocate = object.__new__
@@ -72,7 +70,7 @@ class Reply(Struct, eq=False):
         if data[0] != _PICKLE_FIRST_BYTE:
             return False
         # A pickled error contains the name of its wrapper class, `Raised`. A large reply is not worth searching.
-        return len(data) > MAX_SCANNED_BYTES or b"Raised" in data or _LATE_RETRY_WARNING in data
+        return len(data) > MAX_SCANNED_BYTES or b"Raised" in data
 
     def results(self) -> list[Any]:
         """Return the results. The first caller decodes them, and frees the encoded form."""

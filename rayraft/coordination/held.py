@@ -15,7 +15,7 @@ from rayraft.errors import LockLost
 from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
 from rayraft.util.uptime import uptime
 
-MAX_CLOCK_DRIFT = 0.01  # the fraction by which this machine's clock may run slower than the leader's
+MAX_CLOCK_DRIFT = 0.1  # the fraction by which this machine's clock may run slower than the leader's
 NO_EXPIRY = float("inf")
 
 
@@ -94,7 +94,8 @@ class Holding:
     """A grant from the coordinator, held until it is released, its TTL expires, or the process exits.
 
     1. A holding ends exactly once: it is released, finished or lost.
-    2. A holding of a process is released when it is garbage collected.
+    2. Once the application has received it (`_hand_over`), garbage collection never ends it. Until then it does, so
+       that an interrupted request leaves nothing behind.
     3. It stays with the process that acquired it. In a forked child it is lost, and releasing it does nothing.
     4. One that a workflow function acquires belongs to the run instead, and delegates to a `Grant`.
     """
@@ -115,6 +116,9 @@ class Holding:
     def _delegate_to(self, grant: Grant) -> None:
         self._mailbox.untrack_holding(self.ticket)
         self._grant = grant
+
+    def _hand_over(self) -> None:
+        self._mailbox.keep_holding(self)
 
     def _start_ttl(self, start: float) -> None:
         self.until = NO_EXPIRY if self.ttl is None else start + self.ttl * (1 - MAX_CLOCK_DRIFT)

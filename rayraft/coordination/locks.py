@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
-from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from rayraft.client.handle import Handle
@@ -13,7 +11,7 @@ from rayraft.client.waiting import LazyCall, WaitGenerator, current_task_or_thre
 from rayraft.client.watches.watch import Watch, watch
 from rayraft.coordination.coordinator_check import check_coordinator
 from rayraft.coordination.held import Holding, HoldingRequest, format_fence
-from rayraft.coordination.mailbox import Mailbox, request, run_in_background
+from rayraft.coordination.mailbox import Mailbox, request
 from rayraft.coordination.payloads import seal_payload
 from rayraft.coordination.primitive import Primitive, check_timeout, check_ttl
 from rayraft.coordination.workflow_scope import current_recorder
@@ -21,27 +19,24 @@ from rayraft.errors import BadCall, LockLost
 from rayraft.util.parameters import Duration, normalize_arguments
 from rayraft.util.uptime import uptime
 
-log = logging.getLogger("rayraft")
-
 
 class Held(Holding):
     """A lock, semaphore permits or an election's leadership that this process holds.
 
-    It is released by `release`, at the end of a ``with`` block, when the process exits for any reason, and with a
-    warning on garbage collection. In a workflow function, it belongs to the run instead of the process.
+    It is held until `release`, the end of a ``with`` block, the end of its TTL, or the exit of the process. Dropping
+    this object does not release it. In a workflow function, it belongs to the run instead of the process.
 
     Attributes:
         lost: A `threading.Event` that is set when another process may hold the lock.
     """
 
-    __slots__ = ("_is_returned", "_token", "place")
+    __slots__ = ("_token", "place")
 
     def __init__(
         self, coordinator: Handle, place: str, ticket: str, token: int, ttl: float | None, since: float
     ) -> None:
         super().__init__(Mailbox.for_handle(coordinator), ticket, ttl, since)
         self.place, self._token = place, token
-        self._is_returned = False  # to the application, so that dropping it deserves a warning
 
     @property
     def token(self) -> int:
@@ -52,15 +47,6 @@ class Held(Holding):
     def fence(self) -> str:
         """The name of the lock together with the token, for ``handle.options(fence=...)``."""
         return format_fence(self._mailbox.coordinator, self.place, self.token)
-
-    def __del__(self) -> None:
-        if getattr(self, "_is_returned", False) and not self.ended and not self._mailbox.is_inherited:
-            message = (
-                "%r is released because its Held object was garbage collected, so another process can acquire it. "
-                "Use `with lock:`, or keep the result, as in `if held := lock.acquire():`, and call held.release()"
-            )
-            run_in_background(partial(log.warning, message, self.place))  # a finalizer must not take locks
-        super().__del__()
 
     def release(self) -> None:
         """Release the lock to the next waiter. Do nothing if it is already released or lost."""
@@ -137,7 +123,7 @@ class _LockBase(Primitive):
         )
         if held is not None:
             yield from held.catch_up(since)
-            held._is_returned = True
+            held._hand_over()
         return held
 
     def _enter(self) -> WaitGenerator[Held]:

@@ -58,6 +58,8 @@ _ticket_numbers = itertools.count(1)  # a ticket also contains the name of its p
 _unsent_commands = PerProcess(dict[tuple[str, object], list[tuple[str, tuple[Any, ...]]]])
 _creation_lock = per_process_lock()
 _mailboxes: PerProcess[weakref.WeakSet[Mailbox]] = PerProcess(weakref.WeakSet)
+# What the application holds, by ticket. This also keeps the mailboxes and their clients, which report that it is alive.
+_kept_holdings: PerProcess[dict[str, Holding]] = PerProcess(dict)
 _UNSET: Final = object()
 # Called before a workflow blocks on other runs. Its worker then takes another run, possibly one of those.
 RELEASE_WORKER_SLOT: ContextVar[Callable[[], None]] = ContextVar("rayraft_free_slot", default=lambda: None)
@@ -294,10 +296,17 @@ class Mailbox:
         if isinstance(self.error, ArchiveFenced):  # the refusal overtook the grant
             self._mark_lost(holding.ticket)
 
+    def keep_holding(self, holding: Holding) -> None:
+        """Keep a lock or job until it is released or lost, even if the application has no reference to it."""
+        _kept_holdings()[holding.ticket] = holding
+        if holding.ticket not in self._holdings:  # it is lost already
+            _kept_holdings().pop(holding.ticket, None)
+
     def untrack_holding(self, ticket: str, holding: Holding | None = None) -> None:
         """Stop sending loss notifications for this request ID, unless another object has replaced ``holding``."""
         if holding is None or self._holdings.get(ticket) is weakref.ref(holding):
             self._holdings.pop(ticket, None)
+            _kept_holdings().pop(ticket, None)
 
     def _revoke(self, ticket: str) -> None:
         """Release the lock, job or run with this request ID, and notify its holder of the loss."""
@@ -385,6 +394,7 @@ class Mailbox:
         holding = self._holdings.pop(ticket, None)
         if holding is not None and (alive := holding()) is not None:
             alive.lose()
+        _kept_holdings().pop(ticket, None)
 
     def _fail(self, error: BaseException) -> None:
         with self.lock:

@@ -27,8 +27,8 @@ class Part(Task):
     """A part of a batch job that this process is working on. Do the work in a ``with`` block.
 
     The part is permanently done when the block exits normally. It becomes available again if the block raises an
-    exception, the process exits, or the part is garbage collected. A part that fails repeatedly is retried with
-    exponential backoff.
+    exception or the process exits. A part that fails repeatedly is retried with exponential backoff. Dropping this
+    object does not return the part: call `requeue` to leave it to another worker.
 
     Attributes:
         key: The part's entry in the list of items.
@@ -41,10 +41,6 @@ class Part(Task):
     def __init__(self, source: Progress, ticket: str, requested_at: float, key: Hashable, attempt: int) -> None:
         super().__init__(source, ticket, requested_at, attempt)
         self.key: Any = key
-
-    @property
-    def _identity(self) -> object:
-        return self.key
 
     def __repr__(self) -> str:
         return f"<rayraft Part {self.key!r}, attempt {self.attempt}>"

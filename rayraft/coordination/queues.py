@@ -22,8 +22,8 @@ class Job(Task):
     """A job that this process has taken from a `Queue`. Do the work in a ``with`` block.
 
     The job is done when the block exits normally. It returns to its original position in the queue if the block raises
-    an exception, the process exits, or the job is garbage collected. A job that fails repeatedly backs off and then
-    moves to the back of the queue. One that a worker drops twice without finishing it moves there with a warning.
+    an exception or the process exits. A job that fails repeatedly backs off and then moves to the back of the queue.
+    Dropping this object does not return the job: call `requeue` to leave it to another worker.
 
     Attributes:
         value: The item that was put in the queue.
@@ -40,10 +40,6 @@ class Job(Task):
         super().__init__(source, ticket, requested_at, attempt)
         self.value = value
         self.id = id
-
-    @property
-    def _identity(self) -> object:
-        return self.id
 
     def __repr__(self) -> str:
         return f"<rayraft Job {self.value!r}, attempt {self.attempt}>"

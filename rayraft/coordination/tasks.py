@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 import sys
 import threading
 import traceback
@@ -30,8 +29,6 @@ from rayraft.util.parameters import Duration
 from rayraft.util.per_process import PerProcess
 from rayraft.util.uptime import uptime
 
-log = logging.getLogger("rayraft")
-MAX_DROPPED_TASKS: Final = 1000  # that a source remembers
 PREFETCH_SECONDS: Final = 0.02  # a worker that requests its next task within this time counts as busy
 # Sources with a `TaskSource._expire_prefetched` call scheduled.
 _sources_with_prefetched_tasks: PerProcess[set[TaskSource[Any]]] = PerProcess(set)
@@ -54,8 +51,7 @@ class Task(Holding):
 
     1. When the block has exited normally, the completion is durable: the task is never redelivered, whatever happens to
        this process. A plain ``with`` waits for that even inside a running event loop, such as a notebook cell.
-    2. A task that is garbage collected unfinished keeps its position once. If it is dropped again, the worker is
-       skipping it and would get it forever, so it is requeued with a warning.
+    2. A task that the application has received stays taken until it is done, requeued or lost.
     """
 
     __slots__ = ("_source", "_worker", "attempt")
@@ -83,15 +79,6 @@ class Task(Holding):
 
     if not TYPE_CHECKING:  # which must still report unknown attributes
         __getattr__ = task_attribute_by_old_name
-
-    @property
-    def _identity(self) -> object:
-        """What all deliveries of this task have in common."""
-        raise NotImplementedError
-
-    def __del__(self) -> None:
-        if not getattr(self, "ended", True) and not self._mailbox.is_inherited:
-            run_in_background(partial(self._source._release_dropped, self._mailbox, self.ticket, self._identity))
 
     def _fail(self, error: BaseException) -> None:
         """Release the task and report the failure. Interruptions such as Ctrl-C do not count as failures."""
@@ -152,11 +139,9 @@ class TaskSource(Primitive, Generic[TaskT]):
         self._prefetch_lock = PerProcess(threading.RLock)  # reentrant, because the garbage collector may close a loop
         self._ended_at = 0.0  # when the last task ended
         self._should_prefetch = False  # whether the next task was requested immediately after that
-        self._dropped = deque[object](maxlen=MAX_DROPPED_TASKS)  # their identities
-        self._has_warned_of_drops = False
 
     def __getstate__(self) -> dict[str, Any]:
-        local = "_prefetched", "_prefetch_lock", "_ended_at", "_should_prefetch", "_dropped", "_has_warned_of_drops"
+        local = "_prefetched", "_prefetch_lock", "_ended_at", "_should_prefetch"
         return {name: value for name, value in vars(self).items() if name not in local}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -193,6 +178,12 @@ class TaskSource(Primitive, Generic[TaskT]):
                 removes,
             )
             return (yield from recorder.acquire(asked, partial(self._make_task, uptime())))
+        task = yield from self._take_for_process(limit)
+        if task is not None and not removes:
+            task._hand_over()
+        return task
+
+    def _take_for_process(self, limit: float | None) -> WaitGenerator[TaskT | None]:
         yield from self._prepare()
         since = uptime()
         self._should_prefetch = since - self._ended_at < PREFETCH_SECONDS
@@ -296,21 +287,6 @@ class TaskSource(Primitive, Generic[TaskT]):
         """Resend an acknowledgment whose outcome is unknown. The command is idempotent."""
         with contextlib.suppress(RayraftError):  # the caller is already raising another error
             mailbox.post_command("finish", ticket)
-
-    def _release_dropped(self, mailbox: Mailbox, ticket: str, identity: object) -> None:
-        """Release a task that was garbage collected unfinished (invariant 2 of `Task`)."""
-        if identity not in self._dropped:
-            self._dropped.append(identity)
-            mailbox.post_command("leave", ticket)
-            return
-        if not self._has_warned_of_drops:
-            self._has_warned_of_drops = True
-            log.warning(
-                "this process keeps taking the same item of %r and dropping it unfinished. To discard an item, call "
-                "its done() or skip it inside its `with` block. To leave it to another worker, call its requeue()",
-                self.name,
-            )
-        mailbox.post_command("decline", ticket)
 
     # --- prefetched tasks ---------------------------------------------------------------------------------------------
 

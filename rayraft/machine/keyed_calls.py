@@ -7,18 +7,16 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from rayraft.errors import BadCall, ClassNotLoadable
+from rayraft.errors import BadCall, ClassNotLoadable, Overloaded
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.api.guards import NOT_READY
 from rayraft.machine.calls import Call, Raised
-from rayraft.machine.checks.observer import CommandObserver
 from rayraft.machine.disk.rows import RowFault
 from rayraft.machine.guarded_calls import GuardedCalls
 from rayraft.machine.idempotency import (
-    ACTOR_KEYS,
     ALL_SLOTS,
-    LATE_RETRY_WARNING,
-    MAX_KEYS,
+    FINGERPRINT_BYTES,
+    MAX_RETIRED_KEYS,
     UNROUTED,
     USER_KEYS,
     repeated_outcome,
@@ -26,13 +24,18 @@ from rayraft.machine.idempotency import (
 from rayraft.machine.instance import Instance
 from rayraft.machine.pickling.state import RollbackFailed
 from rayraft.machine.sharding.routes import Route, slot_for_key
-from rayraft.machine.wire.requests import ACTOR_RULES, KEY_RULES
+from rayraft.machine.wire.requests import ACTOR_RULES, KEY_LIFETIME_RULES, KEY_RULES
 
 OLD_NODES_MESSAGE = (
     "idempotency keys need a version of rayraft newer than 1.1.0 on every node, so this call had no effect. Upgrade "
     "the nodes with `rayraft restart NAME`, and start or remove any that has been down since the upgrade"
 )
-SHORT_MEMORY_MINUTES = 10  # callers are warned while keys are forgotten sooner
+FULL_MESSAGE = (
+    f"this group or shard has received {MAX_RETIRED_KEYS:,} idempotency keys within an hour and cannot remember more, "
+    "so this call had no effect. Send it again in a few minutes, when older keys have expired. To need fewer keys, "
+    "send batches, do more in each command, or add shards"
+)
+_TEXT_KEY = b"s"  # clients omit this type, because nodes of 1.3.0 would take it for a part of the fingerprint
 
 
 class KeyedCalls:
@@ -42,15 +45,12 @@ class KeyedCalls:
         self,
         instance: Instance,
         guarded_calls: GuardedCalls,
-        observer: CommandObserver,
         admit: Callable[[bytes], Call],
         run: Callable[[Call], Any],
         freeze: Callable[[Any], Any],
     ) -> None:
         self._instance, self._admit, self._run, self._freeze = instance, admit, run, freeze
         self._guarded_calls = guarded_calls
-        self._observer = observer
-        self._warns_until: dict[int, int] = {}  # log time in ms, by scope
 
     def apply(self, scope: int, key: str, fingerprint: bytes, encoded: bytes) -> Any:
         """Return the command's first outcome. A call that never reaches its method does not use up the key.
@@ -62,8 +62,13 @@ class KeyedCalls:
         if not encoded:
             return None
         keys = self._instance.services.idempotency_keys
+        has_lifetime = not APPLY_CONTEXT.predates(KEY_LIFETIME_RULES)
+        if has_lifetime and scope == USER_KEYS and len(fingerprint) == FINGERPRINT_BYTES:
+            fingerprint += _TEXT_KEY
         if (known := keys.find(scope, key)) is not None:
             return repeated_outcome(known, key, fingerprint)
+        if has_lifetime and not keys.has_room(scope, key, APPLY_CONTEXT.time or 0):
+            raise Overloaded(FULL_MESSAGE)
         call = self._admit(encoded)
         slot = _slot_of(call, self._instance.routes.get(call.method))  # first, since a method may change its arguments
         try:
@@ -88,17 +93,8 @@ class KeyedCalls:
         return type(error) is not TypeError or _may_accept(getattr(self._instance.obj, call.method, None), call)
 
     def _record(self, scope: int, key: str, fingerprint: bytes, slot: int, outcome: Any) -> None:
-        """Remember a key, and warn callers until none has been forgotten early for a while."""
         now = APPLY_CONTEXT.time or 0
-        forgotten = self._instance.services.idempotency_keys.record(scope, key, fingerprint, slot, now, outcome)
-        period = SHORT_MEMORY_MINUTES * 60_000
-        subject = f"idempotency keys {scope}"
-        if forgotten is not None and now - forgotten.time < period:
-            self._warns_until[scope] = now + period
-            if subject not in self._observer.warnings:
-                self._observer.warnings[subject] = _short_memory_warning(self._instance.cls.__name__, scope)
-        elif now >= self._warns_until.get(scope, 0):
-            self._observer.warnings.pop(subject, None)
+        self._instance.services.idempotency_keys.record(scope, key, fingerprint, slot, now, outcome)
 
 
 def _may_accept(method: Any, call: Call) -> bool:
@@ -110,17 +106,6 @@ def _may_accept(method: Any, call: Call) -> bool:
     except TypeError:
         return False
     return True
-
-
-def _short_memory_warning(class_name: str, scope: int) -> str:
-    """The text has no measured value, because a client logs each distinct warning."""
-    keys = {USER_KEYS: "idempotency keys", ACTOR_KEYS: "the idempotency keys of as_actor"}
-    return (
-        f"{class_name} forgets {keys.get(scope, 'the idempotency keys of workflows')} less than "
-        f"{SHORT_MEMORY_MINUTES} minutes after their use, because a group or shard remembers only the last "
-        f"{MAX_KEYS:,}. {LATE_RETRY_WARNING}. Use fewer keys, by doing more in each command or "
-        "batch, or record the IDs of finished work in the object"
-    )
 
 
 def _slot_of(call: Call, route: Route | None) -> int:

@@ -145,7 +145,6 @@ class ObjectMachine:
         self.keyed_calls = KeyedCalls(
             instance,
             self.guarded_calls,
-            self.observer,
             self._admit_enclosed_call,
             self._run_command,
             self._freeze_command_result,

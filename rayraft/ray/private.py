@@ -339,6 +339,19 @@ def _has_concurrent_tasks() -> bool:
 
 
 @_private_api
+def call_before_tasks(hook: Callable[[str], None]) -> None:
+    """Call ``hook`` with the task's ID before each attempt of a task in this worker."""
+    worker = ray._private.worker.global_worker
+    record_start = worker.record_task_log_start
+
+    def start_task(task_id: Any, *args: Any, **kwargs: Any) -> None:
+        hook(task_id.hex())
+        record_start(task_id, *args, **kwargs)
+
+    worker.record_task_log_start = start_task
+
+
+@_private_api
 def call_before_submissions(hook: Callable[[], None]) -> None:
     """Call ``hook`` on the submitting thread whenever this process submits a task, or creates or calls an actor."""
 

@@ -17,9 +17,7 @@ import rayraft
 from rayraft.client import idempotency as client_side
 from rayraft.client.handle import accepts_keys, keyed
 from rayraft.client.idempotency import IdempotencyKey
-from rayraft.client.unretrieved import report_unretrieved
 from rayraft.machine import idempotency
-from rayraft.machine.calls import warn_once
 from rayraft.machine.idempotency import ACTOR_KEYS
 from rayraft.testing import Sandbox
 
@@ -184,8 +182,9 @@ def test_batch_takes_one_place_in_the_allowance(sandbox, ledger, monkeypatch):
     with pytest.raises(rayraft.BadCall, match="already used for another"):
         send_batch(ledger, "a", [0, 1, 7])
     send_batch(ledger, "d", range(5))
-    send_batch(ledger, "a", range(5))  # forgotten as a whole
-    assert len(ledger.read()) == 25
+    with pytest.raises(rayraft.AlreadyApplied):
+        _ = send_batch(ledger, "a", range(5)).results
+    assert len(ledger.read()) == 20
 
 
 def test_batch_is_not_repeated_once_its_results_are_dropped(ledger, monkeypatch):
@@ -232,24 +231,6 @@ def test_arguments_that_do_not_bind_do_not_use_up_a_key(ledger, method):
     assert once(ledger).add("a") == ["a"]
 
 
-def test_caller_is_warned_only_while_keys_are_forgotten_within_minutes(sandbox, ledger, monkeypatch, caplog):
-    monkeypatch.setattr(idempotency, "MAX_KEYS", 2)
-
-    def is_warned(keys):
-        warn_once.cache_clear()
-        caplog.clear()
-        for key in keys:
-            with once(ledger, key).batch() as batch:
-                batch.pad(1)
-        report_unretrieved()  # nobody reads the results
-        return "Ledger forgets idempotency keys less than 10 minutes" in caplog.text
-
-    assert not is_warned("ab")
-    assert is_warned("c")
-    sandbox.advance(601)
-    assert not is_warned("de")
-
-
 TASK_ID = "02668a65bda616c1ffffffffffffffffffffffff01000000"
 
 
@@ -270,15 +251,44 @@ def test_only_a_key_with_a_task_id_is_new_in_the_next_ray_cluster(ledger, monkey
     assert len(ledger.read()) == runs
 
 
-def test_keys_are_bounded_by_count_in_each_scope(ledger, monkeypatch):
+def test_key_lasts_an_hour_and_while_it_is_among_the_newest(sandbox, ledger, monkeypatch):
     monkeypatch.setattr(idempotency, "MAX_KEYS", 2)
     for key in "abc":
         once(ledger, key).pad(1)
-    for key in "abc":
-        keyed(ledger, IdempotencyKey(ACTOR_KEYS, key)).pad(2)
-    for key in "cba":
-        once(ledger, key).pad(1)
-    assert ledger.read() == [1, 1, 1, 2, 2, 2, 1]
+    sandbox.restart()
+    sandbox.advance(3500)
+    once(ledger, "d").pad(2)
+    for key in "ab":
+        with pytest.raises(rayraft.AlreadyApplied):
+            once(ledger, key).pad(1)
+    sandbox.advance(200)
+    assert once(ledger, "c").pad(1) == b"x"
+    once(ledger, "e").pad(3)
+    once(ledger, "a").pad(4)
+    assert ledger.read() == [1, 1, 1, 2, 3, 4]
+
+
+def test_full_scope_refuses_new_keys_until_older_ones_expire(sandbox, ledger, monkeypatch):
+    monkeypatch.setattr(idempotency, "MAX_KEYS", 1)
+    monkeypatch.setattr(idempotency, "MAX_RETIRED_KEYS", 1)
+    once(ledger, "a").pad(1)
+    send_batch(ledger, "b", [2, 3])
+    with pytest.raises(rayraft.Overloaded, match="had no effect"):
+        once(ledger, "c").pad(5)
+    assert send_batch(ledger, "b", [2, 3]).results == [b"xx", b"xxx"]
+    keyed(ledger, IdempotencyKey(ACTOR_KEYS, "c")).pad(4)
+    sandbox.advance(3700)
+    once(ledger, "c").pad(5)
+    assert ledger.read() == [1, 2, 3, 4, 5]
+
+
+@pytest.mark.parametrize(("first", "second"), [(17, "17"), ("17", 17), (b"a", "b'a'")])
+def test_key_of_another_type_is_not_taken_for_a_repeat(ledger, first, second):
+    once(ledger, first).pad(1)
+    with pytest.raises(rayraft.BadCall, match="another type"):
+        once(ledger, second).pad(1)
+    assert once(ledger, first).pad(1) == b"x"
+    assert ledger.read() == [1]
 
 
 def test_dropped_outcome_is_an_error_and_never_a_second_run(sandbox, ledger, monkeypatch):

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import queue
 import threading
+import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -315,22 +316,24 @@ def test_with_block_releases_the_lock_even_if_its_exception_is_retained(group: S
     check_a_kept_error_keeps_no_lock(group, lambda _: 1 / 0)
 
 
-def test_keeping_a_closed_handle_does_not_stop_an_unreferenced_lock_from_being_released(group: Solo) -> None:
+def test_keeping_a_closed_handle_does_not_keep_its_callers_variables_alive(group: Solo) -> None:
     """Each caller of a closed handle gets an error of its own."""
-    ann, bob, closed = group.connect(), group.connect(), group.connect()
+    closed = group.connect()
     lock = rayraft.Lock(closed, "other")
     lock.locked()
     assert closed.overview() == {}
     closed.close()
 
+    alive: weakref.WeakSet[rayraft.Lock] = weakref.WeakSet()
+
     def work() -> None:
-        held = rayraft.Lock(ann, "nightly").acquire()
-        assert held is not None
+        variable = rayraft.Lock(closed, "nightly")
+        alive.add(variable)
         closed.overview()
 
     with contextlib.suppress(ClientClosed):
         work()
-    assert rayraft.Lock(bob, "nightly").acquire(timeout=WAIT_TIMEOUT) is not None
+    assert not alive
 
 
 def test_lock_is_released_if_acquire_times_out_while_renewing_a_late_grant(

@@ -62,7 +62,7 @@ def test_repeatedly_failing_job_backs_off_so_that_other_jobs_run(group: Solo, pr
     jobs.put("c")
     group.pass_time(retries.FIRST_REST + 0.01)  # log time and timers are rounded to milliseconds
     until(lambda: jobs.qsize() == 2)
-    first, second = jobs.take(), jobs.take()  # a dropped job would return to the queue
+    first, second = jobs.take(), jobs.take()
     assert [first.value, second.attempt] == ["c", 4]
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import pickle
+import weakref
 from typing import Any
 
 import pytest
@@ -82,14 +83,24 @@ def test_lock_freed_by_a_dead_process_is_not_granted_to_a_waiter_in_that_same_pr
     assert again.is_alive()  # this process is only taken for dead: nobody tells it anything any more
 
 
-def test_garbage_collected_lock_is_released(group: Solo, processes: Processes) -> None:
-    _, ann = processes.new()
-    lock = rayraft.Lock(ann, "nightly")
-    held = lock.acquire()
-    assert lock.locked()
-    del held
+def test_lock_outlives_its_held_object_until_its_process_exits(group: Solo, processes: Processes) -> None:
+    (name, ann), (_, bob) = processes.new(), processes.new()
+    reference = weakref.ref(rayraft.Lock(ann, "nightly").acquire())
     gc.collect()
-    until(lambda: not lock.locked())
+    assert reference() is not None
+    assert rayraft.Lock(bob, "nightly").acquire(blocking=False) is None
+    group.end_process(name)
+    until(lambda: not rayraft.Lock(bob, "nightly").locked())
+
+
+def test_released_and_expired_locks_are_not_kept_in_memory(group: Solo, processes: Processes) -> None:
+    group.stop_clock()
+    _, ann = processes.new()
+    released = weakref.ref(rayraft.Lock(ann, "released").acquire())
+    expired = weakref.ref(rayraft.Semaphore(ann, "expired", 2, ttl=60).acquire())
+    released().release()
+    group.pass_time(61)
+    until(lambda: released() is None and expired() is None)
 
 
 def test_lock_is_lost_when_its_ttl_expires(group: Solo, processes: Processes) -> None:
@@ -124,7 +135,7 @@ def test_holder_detects_ttl_expiry_by_its_local_clock(
     held = rayraft.Lock(ann, "nightly", ttl=10).acquire()
     assert held is not None
     assert not held.lost.is_set()
-    clock[0] += 9.95  # the leader's clock may be faster
+    clock[0] += 9.05  # the leader's clock may be faster
     assert held.lost.is_set()
     assert held.lost.wait(0)
 

@@ -32,19 +32,14 @@ def test_job_returns_to_its_queue_position_after_an_error_or_worker_death(group:
     assert others.empty()
 
 
-def test_job_that_is_skipped_twice_moves_to_the_back_with_one_warning(
-    processes: Processes, caplog: pytest.LogCaptureFixture
-) -> None:
-    jobs = rayraft.Queue(processes.new()[1], "jobs", attempts=1)
-    jobs.put_many(["a", "b", "c"])
-    seen = []
-    for _ in range(5):
-        assert bool(caplog.records) == (len(seen) >= 2)
-        seen.append(jobs.take().value)
-        until(lambda: jobs.qsize() == 3)
-    assert seen == ["a", "a", "b", "b", "c"]
-    assert caplog.text.count("dropping it unfinished") == 1
-    assert not jobs.failed()
+def test_job_stays_taken_without_a_reference_to_it(group: Solo, processes: Processes) -> None:
+    (name, ann), (_, bob) = processes.new(), processes.new()
+    jobs, others = rayraft.Queue(ann, "jobs"), rayraft.Queue(bob, "jobs")
+    jobs.put_many(["a", "b"])
+    assert [jobs.take().value for _ in range(2)] == ["a", "b"]
+    assert (jobs.qsize(), jobs.taken()) == (0, 2)
+    group.end_process(name)
+    until(lambda: others.qsize() == 2)
 
 
 def test_queue_blocks_and_raises_like_the_standard_library_queue(group: Solo, processes: Processes) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 import ray
@@ -45,4 +46,14 @@ def test_task_key_identifies_one_task_in_one_cluster(start_shared):
     [first], [second] = ray.get([actor.keys.remote(), actor.keys.remote()])
     assert first != second
     with pytest.raises(rayraft.BadCall, match="In a driver"):
+        rayraft.task_key()
+
+
+@pytest.mark.parametrize(
+    "function", ["ray.util.multiprocessing.pool.PoolActor.run_batch", "__main__.Stage.__ray_call__"]
+)
+def test_task_of_a_ray_library_gets_no_key(monkeypatch, function):
+    monkeypatch.setattr(task_keys, "ray_session_name", lambda: "cluster")
+    monkeypatch.setattr(ray, "get_runtime_context", lambda: SimpleNamespace(get_task_function_name=lambda: function))
+    with pytest.raises(rayraft.BadCall, match="many units of work"):
         rayraft.task_key()

@@ -99,7 +99,7 @@ def test_keys_are_refused_while_a_shard_has_older_nodes():
             handle.options(chunked=True).options(idempotency_key="key")
 
 
-def test_merge_keeps_the_newest_keys_of_both_shards_whatever_their_log_times(monkeypatch):
+def test_merge_keeps_the_newest_results_of_both_shards_whatever_their_log_times(monkeypatch):
     monkeypatch.setattr(idempotency, "MAX_KEYS", 2)
     source, target = IdempotencyKeys(), IdempotencyKeys()
     for keys, key, time in (source, "old", 9_000), (source, "new", 9_900), (target, "own old", 1), (target, "own", 950):
@@ -107,5 +107,36 @@ def test_merge_keeps_the_newest_keys_of_both_shards_whatever_their_log_times(mon
     target.merge(source.export({7}, now=10_000), now=1_000)
     target.check()
     found = [target.find(USER_KEYS, key) for key in ("old", "own old", "new", "own")]
-    assert [record and decode_results(record.outcome) for record in found] == [None, None, ["new"], ["own"]]
+    assert [record.outcome and decode_results(record.outcome) for record in found] == [b"", b"", ["new"], ["own"]]
     assert not source.export({8}, now=10_000)
+
+
+def test_retired_keys_follow_their_rows(monkeypatch):
+    monkeypatch.setattr(idempotency, "MAX_KEYS", 1)
+    with spread(6, 2) as diary, diary.handle() as handle:
+        handle.options(idempotency_key="sign").sign()
+        for who in [*PEOPLE, *PEOPLE.upper()]:
+            handle.options(idempotency_key=who).note(who, 1)
+        diary.reshard(3)
+        for who in PEOPLE:
+            with pytest.raises(rayraft.AlreadyApplied):
+                handle.options(idempotency_key=who).note(who, 1)
+        with pytest.raises(rayraft.AlreadyApplied):
+            handle.options(idempotency_key="sign").sign()
+        assert handle.read_all([*PEOPLE]) == {who: [1] for who in PEOPLE}
+
+
+def test_moved_key_keeps_the_rest_of_its_hour(monkeypatch):
+    monkeypatch.setattr(idempotency, "MAX_KEYS", 1)
+    minute = 60_000
+    source, target = IdempotencyKeys(), IdempotencyKeys()
+    for key, slot in ("moves", 7), ("stays", 8), ("newest", 8):
+        source.record(USER_KEYS, key, b"", slot, 1000 * minute, None)
+    for _ in range(2):
+        target.merge(source.export({7}, now=1040 * minute), now=0)
+    target = IdempotencyKeys(target.dump())
+    target.check()
+    assert target.find(USER_KEYS, "stays") is None
+    for now, is_known in (20 * minute, True), (22 * minute, False):
+        target.record(USER_KEYS, f"at {now}", b"", 7, now, None)
+        assert (target.find(USER_KEYS, "moves") is not None) == is_known

@@ -392,7 +392,7 @@ class Mover:
             "compared": view.compared_rows,
             "reloads": self._reloader.is_slow or inspection.is_slow,
             "has unnamed": inspection.has_unnamed,
-            "keys": keys.count,
+            "keys": keys.search_cost,
             "keys mark": mark if APPLY_CONTEXT.rules >= KEY_RULES else b"",
         }
 
