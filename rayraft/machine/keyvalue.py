@@ -302,16 +302,19 @@ class KeyValue(HandleMembers):
         return _plain(key) in self._data
 
     @query(prefix="prefix", merge=_in_order)
-    def scan(self, prefix: str = "", limit: int | None = None, start: str | None = None) -> list[tuple[str, Any]]:
+    def scan(
+        self, prefix: str = "", limit: int | None = None, after: str | None = None, *, start: str | None = None
+    ) -> list[tuple[str, Any]]:
         """Return up to ``limit`` items whose keys start with ``prefix``, in key order.
 
-        With ``start``, return only the items strictly after that key. `rayraft.iterate` uses this for pagination.
+        With ``after``, return only the items strictly after that key. `rayraft.iterate` uses this for pagination. To
+        begin at a key, use `scan_range`. ``start`` is the former name of ``after``, which stored code may use.
         """
         if limit is not None and limit < 0:
             raise ValueError(f"limit must not be negative: {limit}")
-        prefix, start = _plain(prefix), _plain(start)
+        prefix, after = _plain(prefix), _plain(start if after is None else after)
         found: list[tuple[str, Any]] = []
-        lowest, inclusive = (prefix, True) if start is None or start < prefix else (start, False)
+        lowest, inclusive = (prefix, True) if after is None or after < prefix else (after, False)
         for key in self._keys.irange(minimum=lowest, inclusive=(inclusive, True)):
             if not key.startswith(prefix) or (limit is not None and len(found) >= limit):
                 break

@@ -216,3 +216,10 @@ def test_scan_with_a_negative_limit_raises_value_error(store_class: type) -> Non
 def test_get_many_rejects_a_single_key_instead_of_a_list(store_class: type) -> None:
     with pytest.raises(TypeError, match="use get for one key"):
         store_class().get_many("ab")
+
+
+def test_after_excludes_its_key_and_a_range_includes_its_start() -> None:
+    store = KeyValue()
+    store.put_many({"a": 1, "b": 2})
+    assert store.scan(after="a") == [("b", 2)]
+    assert store.scan_range(start="a") == [("a", 1), ("b", 2)]

@@ -25,6 +25,7 @@ REMOVED = [
     "rayraft.Cluster.upgrade() does not take without_absent any longer",
     "rayraft.Coordinator.removed_jobs is gone",
     "rayraft.Job.give_back is gone",
+    "rayraft.KeyValue.scan() takes (prefix, limit, after) without names, and took (prefix, limit, start)",
     "rayraft.Part.give_back is gone",
     "rayraft.after_end is gone",
     "rayraft.formerly is gone",
