@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple, NoReturn, TypeAlias
 
 from rayraft.client.config import DEFAULT_MAX_CALL_BYTES
 from rayraft.client.handle import Handle, provider_of
+from rayraft.coordination.held import Holding
 from rayraft.errors import BadCall, CommandFailed, FlowStopped, Unreadable
 from rayraft.machine.coordination.retries import MAX_ERROR
 from rayraft.machine.pickling.arguments import PLAIN_TYPES, pickle_value
@@ -63,6 +64,8 @@ def pack(call: str, value: Any, spill_dir: str | None = None, dumps: Serializer 
     try:
         data = dumps(value)
     except Exception as error:
+        if isinstance(value, Holding) and value._grant is None:  # nobody receives it, so nobody else can release it
+            value._end("leave")
         raise BadCall(
             f"{call} returned a {type(value).__name__}, which cannot be stored ({error}): return plain data"
         ) from error

@@ -24,6 +24,7 @@ REMOVED = [
     "rayraft.Cluster.skip_command() does not take without_absent any longer",
     "rayraft.Cluster.upgrade() does not take without_absent any longer",
     "rayraft.Coordinator.removed_jobs is gone",
+    "rayraft.DiskKeyValue.scan() takes (prefix, limit, after) without names, and took (prefix, limit, start)",
     "rayraft.Job.give_back is gone",
     "rayraft.KeyValue.scan() takes (prefix, limit, after) without names, and took (prefix, limit, start)",
     "rayraft.Part.give_back is gone",

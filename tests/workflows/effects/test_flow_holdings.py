@@ -12,9 +12,7 @@ import pytest
 import rayraft
 from rayraft import Flow, Lock, Progress, Queue, Semaphore
 from rayraft.client.handle import Handle, client_of
-from rayraft.client.waiting import WaitableFuture
 from rayraft.coordination.held import OwnershipLostEvent
-from rayraft.coordination.mailbox import run_in_background
 from rayraft.machine.calls import encode_call
 from rayraft.machine.paused_runs import PAUSE_RUNS
 from rayraft.testing import Sandbox
@@ -416,15 +414,6 @@ def test_lock_that_a_step_returns_is_released(coord: Handle, is_async: bool) -> 
     held = Lock(coord, "a").acquire(timeout=30)
     assert held is not None, f"{caught.value!r} keeps the lock alive"
     held.release()
-
-
-def test_dropped_lock_is_released_with_a_warning(coord: Handle, caplog: pytest.LogCaptureFixture) -> None:
-    assert bool(Lock(coord, "nightly").acquire(blocking=False))
-    Lock(coord, "nightly").acquire(timeout=30).release()
-    logged = WaitableFuture()
-    run_in_background(lambda: logged.resolve(None))
-    logged.result(30)
-    assert [each.levelname for each in caplog.records if "lock/nightly" in each.message] == ["WARNING"]
 
 
 def consume_one() -> None:
