@@ -88,11 +88,8 @@ def test_child_neither_holds_nor_releases_what_its_parent_holds(served: Served, 
             assert not job.done() and held.lost.is_set()
             held.release()
             assert lock.acquire(timeout=0) is None
-            import logging.handlers, queue
-            logging.getLogger("rayraft").addHandler(logging.handlers.QueueHandler(records := queue.Queue()))
-            other.acquire()  # dropped, and so released
-            assert "'lock/other' is released" in records.get().message
-            work.kept = other.acquire()
+            other.acquire()  # held until the child exits
+            assert other.acquire(timeout=0) is None
             assert jobs.take().done()
         in_child(work), in_child(coord.close)
         assert lock.locked() and not other.locked() and not held.lost.is_set() and job.done()
