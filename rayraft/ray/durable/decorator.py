@@ -16,17 +16,19 @@ from typing import Any, TypeVar
 from rayraft.errors import BadCall, BadConfiguration
 from rayraft.ray.durable import hosting, methods
 from rayraft.ray.durable.declaration import DECLARATION_ATTRIBUTE, USAGE, Declaration, source_of_key
+from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
 
 Class = TypeVar("Class", bound=type)
 
 
+@normalize_arguments
 def durable(
     *attributes: str,
     store: str = "",
     key: str | Callable[[Any], str] | None = None,
     lock: str | None = None,
     transient: str | Iterable[str] = (),
-    save_every: float | None = None,
+    save_every: Duration | None = None,
     allow_changed_args: bool = False,
 ) -> Callable[[Class], Class]:
     """Make a Ray actor keep its attributes through restarts, and from one Ray cluster to the next.
@@ -68,7 +70,7 @@ def durable(
         key=key,
         lock=lock,
         transient=transient_names,
-        save_every=save_every,
+        save_every=to_seconds(save_every),
         allow_changed_args=allow_changed_args,
         saves_all=not attributes,
         key_source=source_of_key(key),

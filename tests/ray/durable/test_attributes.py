@@ -286,9 +286,7 @@ def test_a_dropped_attribute_is_not_pickled_again_and_transient_deletes_it(fake)
         {"transient": "a, b"},
         {"transient": 1},
         {"save_every": 0},
-        {"save_every": "10"},
         {"save_every": True},
-        {"save_every": float("nan")},
         {"allow_changed_args": "no"},
     ],
 )
@@ -304,3 +302,9 @@ def test_a_declaration_with_only_the_first_fields_loads():
             return made, (Declaration, {"attributes": ("jobs",), "store": "actors", "key": None, "lock": None})
 
     assert pickle.loads(pickle.dumps(Stored())).as_source() == '@rayraft.durable("jobs", store="actors")'
+
+
+@pytest.mark.parametrize("interval", ["10", float("nan")])
+def test_an_interval_that_is_not_a_duration_is_refused(interval):
+    with pytest.raises(rayraft.BadConfiguration, match="save_every must be a number of seconds or a timedelta"):
+        rayraft.durable(store="actors", save_every=interval)
