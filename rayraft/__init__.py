@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from rayraft.formats.importer import install_stored_names as _install_stored_names
 from rayraft.util import lazy
+from rayraft.util.uwsgi import wait_for_commands_after_requests as _wait_for_commands_after_requests
 
 # Type checkers read these imports, and the program reads the table below. A test keeps the two equal.
 if TYPE_CHECKING:
@@ -258,5 +259,6 @@ if not TYPE_CHECKING:  # to a type checker, a computed list would export nothing
     __all__ = sorted(_MODULE_BY_NAME.keys() - {"__version__"})
 
 _install_stored_names()
+_wait_for_commands_after_requests()
 lazy.add_lazy_attributes(__name__, _MODULE_BY_NAME)
 lazy.load_if_ray_is_imported()

@@ -18,6 +18,7 @@ from rayraft.client.hints import is_in_finalizer
 from rayraft.client.process.interrupts import try_acquire
 from rayraft.client.process.owner import CallOwner
 from rayraft.client.process.process_exit import LOCK_TIMEOUT_SECONDS, ExitStage, call_at_exit
+from rayraft.client.process.unawaited import Work, current_work, record_unawaited
 from rayraft.client.reads import Reads
 from rayraft.client.requests.lane import CallLane, SentRequest
 from rayraft.client.requests.node_errors import copy_error
@@ -162,6 +163,7 @@ class Client(Pipeline):
                 self.backlog.calls += 1
                 packet = self.backlog.commands.current_packet
                 packet.must_deliver = True
+                record_unawaited(packet)
                 result = packet.add(call, timeout_s)
                 packet.mark_retrieved((len(packet.calls) - 1,))  # the call is not the user's
                 self.thread.wake()
@@ -537,9 +539,37 @@ class Client(Pipeline):
 def wait_for_pending_commands(event: str) -> None:
     """Call `wait_for_replies` for this process's pending commands, excluding any sent during the wait."""
     wait_for_replies([packet for client in list(live_clients) for packet in client.pending_commands()], event)
+    wait_for_replies(_unattended_waiting_commands(), event)
+    log_leftovers()
+
+
+def commands_left_by(work: Work) -> list[Packet]:
+    """Return the pending commands that ``work`` has sent and that no caller waits for."""
+    packets = [packet for client in list(live_clients) for packet in client.pending_commands()]
+    unattended = [packet for packet in packets if packet.must_deliver or _has_unattended_calls(packet)]
+    return [packet for packet in unattended + _unattended_waiting_commands() if work.has_sent(packet)]
+
+
+def end_request() -> None:
+    """Wait for the commands of the web request that this thread has served, and begin the thread's next one."""
+    work = current_work()
+    Work().begin()
+    wait_for_replies(commands_left_by(work), "the end of this request")
+
+
+def _has_unattended_calls(packet: Packet) -> bool:
+    """A call whose caller has timed out or was cancelled is attended, because that caller knows of the doubt."""
+    return packet.waiter_count + len(packet._retrieved or ()) < len(packet.calls)
+
+
+def _unattended_waiting_commands() -> list[Packet]:
     waiting = [call for client in list(live_clients) for call in client.waiting_room.calls() if call.reads is None]
     # One that a thread is blocked on belongs to a daemon thread or another task.
-    wait_for_replies([call.outcome for call in waiting if not call.outcome.waiter_count], event)
+    return [call.outcome for call in waiting if not call.outcome.waiter_count]
+
+
+def log_leftovers() -> None:
+    """Log the results of waiting commands that no caller has received."""
     for client in list(live_clients):
         if client.process.is_current:
             client.waiting_room.log_leftovers()

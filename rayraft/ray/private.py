@@ -6,6 +6,7 @@ connection to Ray, is tested for explicitly.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import functools
 import inspect
@@ -33,6 +34,8 @@ TESTED_VERSIONS = "ray>=2.54,<2.62"
 API_ERRORS = ImportError, AttributeError, TypeError, KeyError  # a name, a signature or a field has changed
 _REGISTRATION_TIMEOUT_S = 10.0
 _REGISTRATION_POLL_S = 0.005
+# In the names of the coroutines that Ray and Serve hand to the event loop of the user's code.
+_METHOD_COROUTINES = "run_async_func_or_coro_in_event_loop.", "UserCallableWrapper."
 _attach_lock = threading.RLock()
 
 
@@ -315,27 +318,46 @@ def track_class(cls: type, class_id: str) -> None:
 
 
 @_private_api
-def call_after_tasks(hook: Callable[[], None]) -> None:
-    """Call ``hook`` at the end of each task in this worker. Ray logs that end before the caller gets the result."""
+def call_around_tasks(before: Callable[[object], None], after: Callable[[object], None]) -> None:
+    """Call the hooks with the ID of each task in this worker. Ray logs its end before the caller gets the result."""
     worker = ray._private.worker.global_worker
-    record_end = worker.record_task_log_end
 
-    def end_task(*args: Any, **kwargs: Any) -> None:
-        if not _has_concurrent_tasks():
-            hook()
-        record_end(*args, **kwargs)
+    def wrap(record: Callable[..., None], hook: Callable[[object], None]) -> Callable[..., None]:
+        def observed(task_id: object, *args: Any, **kwargs: Any) -> None:
+            hook(task_id)
+            record(task_id, *args, **kwargs)
 
-    if getattr(record_end, "hook", None) is not hook:
-        end_task.hook, worker.record_task_log_end = hook, end_task  # type: ignore[attr-defined]
+        observed.hook = hook  # type: ignore[attr-defined]
+        return record if getattr(record, "hook", None) is hook else observed
+
+    worker.record_task_log_start = wrap(worker.record_task_log_start, before)
+    worker.record_task_log_end = wrap(worker.record_task_log_end, after)
+
+
+def wrap_async_methods(wrap: Callable[[Any], Any]) -> None:
+    """Run ``wrap(coroutine)`` in place of each method of an asyncio actor, and of each request of a Serve replica."""
+    submit = asyncio.run_coroutine_threadsafe
+
+    @functools.wraps(submit)
+    def submit_wrapped(coro: Any, loop: asyncio.AbstractEventLoop) -> Any:
+        is_method = any(name in getattr(coro, "__qualname__", "") for name in _METHOD_COROUTINES)
+        return submit(wrap(coro) if is_method else coro, loop)
+
+    if getattr(submit, "hook", None) is not wrap:
+        submit_wrapped.hook = wrap  # type: ignore[attr-defined]
+        asyncio.run_coroutine_threadsafe = submit_wrapped
 
 
 @_private_api
-def _has_concurrent_tasks() -> bool:
-    """An asyncio actor runs other methods concurrently, so a hook may block it only when it exits."""
-    if (worker := _connected_worker()) is None:  # the task has called `ray.shutdown`
-        return False
-    core = worker.core_worker
-    return bool(core.current_actor_is_asyncio() and not core.get_current_actor_should_exit())
+def is_asyncio_actor() -> bool:
+    worker = _connected_worker()  # None if the task has called `ray.shutdown`
+    return worker is not None and bool(worker.core_worker.current_actor_is_asyncio())
+
+
+@_private_api
+def is_actor_exiting() -> bool:
+    worker = _connected_worker()
+    return worker is not None and bool(worker.core_worker.get_current_actor_should_exit())
 
 
 @_private_api

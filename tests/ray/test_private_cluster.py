@@ -36,7 +36,7 @@ def test_driver_gets_an_answer_from_each_private_api(caplog: pytest.LogCaptureFi
 
 def test_worker_runs_the_after_task_hook_before_returning_the_result(tmp_path: Path) -> None:
     def task() -> bool:
-        private.call_after_tasks((tmp_path / "called").touch)
+        private.call_around_tasks(lambda _: None, lambda _: (tmp_path / "called").touch())
         return private.is_ray_worker()
 
     assert ray.get(ray.remote(max_calls=1)(task).remote())

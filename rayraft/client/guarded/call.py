@@ -12,6 +12,7 @@ from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any
 
 from rayraft.client.guarded.cancellation import cancellation_requests, postpone_cancellation
+from rayraft.client.process.unawaited import record_unawaited
 from rayraft.client.reads import Reads
 from rayraft.client.results import Packet, Result
 from rayraft.client.waiting import MIN_REPLY_TIMEOUT_SECONDS
@@ -135,6 +136,7 @@ class WaitingResult(Result):
         call.outcome.add(call.encoded, self._call_timeout_s)
         call.outcome.close()
         call.outcome.seal()
+        record_unawaited(call.outcome)
 
     def _abandon(self) -> None:
         """End the wait, unless the caller has its outcome or another caller still waits for it."""

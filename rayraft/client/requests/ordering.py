@@ -15,6 +15,7 @@ from weakref import ref
 
 from msgspec import Struct
 
+from rayraft.client.process import unawaited
 from rayraft.client.reads import Reads
 from rayraft.client.requests.lane import CallLane
 from rayraft.client.results import Packet
@@ -47,6 +48,8 @@ def track_command(packet: Packet, scope: object, timeout_s: float) -> None:
             if (earlier := other()) is not None and not earlier.done:
                 updated[other] = pending[other]
         _pending.set(updated)
+        if unawaited.is_recording:
+            unawaited.record_unawaited(packet)
     elif timeout_at > (own := pending[key]).timeout_at:
         own.timeout_at = timeout_at
 

@@ -12,16 +12,18 @@ import logging
 import signal
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 import ray
 from ray.exceptions import TaskCancelledError
 
-from rayraft.client.client import wait_for_pending_commands
+from rayraft.client.client import commands_left_by, log_leftovers, wait_for_pending_commands, wait_for_replies
 from rayraft.client.handle import Handle, provider_of
-from rayraft.client.process import interrupts
+from rayraft.client.process import interrupts, unawaited
 from rayraft.client.process.process_exit import ExitStage, call_at_exit, run_with_timeout
+from rayraft.client.process.unawaited import Work
+from rayraft.client.waiting import run_in_thread
 from rayraft.coordination.mailbox import release_all_holdings, release_holdings_at_exit
 from rayraft.ray import private
 from rayraft.ray.client.connection import RayClientConnection, connection_of, current_connection
@@ -34,6 +36,8 @@ EXIT_WITHOUT_RAY_SECONDS = 3
 UNREACHABLE_SECONDS = 3.0  # how long a hook waits for a Ray Client server that does not respond
 HOOK_TIMEOUT_SECONDS = 90.0  # hooks have shorter deadlines, but a lookup on the Ray head ignores them
 _disconnect_hooks = PerProcess(dict[tuple[str, RayClientConnection | None], Callable[[], None]])
+TASK_END = "the end of this task"
+_running_tasks: dict[object, Work] = {}  # by task ID
 _last_cancelled_task = threading.local()  # ``task`` is the last task interrupted on this thread; it may be cleaning up
 _ForeignThread = getattr(threading, "_DummyThread", threading.Thread)  # how Python represents the threads of Ray
 
@@ -97,7 +101,9 @@ def install_drain_hooks() -> None:
     """
     current_process().uses_ray = True
     if private.is_ray_worker():  # a worker is killed before `atexit` handlers run
-        private.call_after_tasks(_at_task_end)
+        unawaited.is_recording = True
+        private.wrap_async_methods(_run_async_method)
+        private.call_around_tasks(_at_task_start, _at_task_end)
         install_cancellation_check()
         return
     if private.is_ray_client():
@@ -145,9 +151,34 @@ def _leave_ray(event: str) -> None:
         record_ray_shutdown()
 
 
-def _at_task_end() -> None:
+def _at_task_start(task_id: object) -> None:
+    _running_tasks[task_id] = work = Work()
+    work.begin()
+
+
+def _at_task_end(task_id: object) -> None:
+    """Wait for the task's own commands. In an asyncio actor, this holds up the replies of all methods."""
+    began_with_hooks = task_id in _running_tasks
+    work = _running_tasks.pop(task_id, None) or Work()
+    work.is_running = False
     with contextlib.suppress(KeyboardInterrupt):  # the task was canceled but has already finished
-        wait_for_pending_commands("the end of this task")
+        if private.is_actor_exiting():
+            wait_for_pending_commands(TASK_END)
+        elif not (began_with_hooks and private.is_asyncio_actor()):  # otherwise `_run_async_method` has waited
+            wait_for_replies(commands_left_by(work), TASK_END)
+            log_leftovers()
+
+
+async def _run_async_method(method: Awaitable[Any]) -> Any:
+    """Run a method, and then wait for its own commands while the actor's other methods continue."""
+    work = Work()
+    work.begin()
+    try:
+        return await method
+    finally:
+        work.is_running = False
+        if packets := commands_left_by(work):
+            await run_in_thread(functools.partial(wait_for_replies, packets, TASK_END))
 
 
 def raise_if_cancelled() -> bool:

@@ -6,7 +6,6 @@ import subprocess
 import sys
 import textwrap
 from collections.abc import Callable
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -67,7 +66,20 @@ def in_an_actor_that_exits(handle: rayraft.Handle, key: str) -> None:
         ray.get(sender.send_and_exit.remote(key))
 
 
-@pytest.mark.parametrize("way", [in_a_task, in_an_actor_that_exits])
+class AsyncSender:
+    async def send(self, handle: rayraft.Handle, key: str) -> None:
+        send(handle, key)
+
+
+def in_an_asyncio_actor(handle: rayraft.Handle, key: str) -> None:
+    sender = ray.remote(num_cpus=0)(AsyncSender).remote()
+    ray.get(sender.send.remote(handle, "the method that connects"))
+    assert handle.get("the method that connects") == SENT
+    ray.get(sender.send.remote(handle, key))
+    ray.kill(sender)
+
+
+@pytest.mark.parametrize("way", [in_a_task, in_an_actor_that_exits, in_an_asyncio_actor])
 def test_commands_sent_by_a_task_are_applied_before_its_result_returns(
     counter: rayraft.Handle, way: Callable[..., Any]
 ) -> None:
@@ -94,20 +106,3 @@ def test_ray_shutdown_drains_pending_commands_first(events: list[str], monkeypat
     ray.shutdown(wait_for_processes=True)
     assert events == ["waited at the shutdown of Ray in this process", "shut down {'wait_for_processes': True}"]
     assert not process._shutting_down
-
-
-@pytest.mark.parametrize(("asyncio", "exits", "waits"), [(0, 0, True), (0, 1, True), (1, 0, False), (1, 1, True)])
-def test_ray_task_waits_for_its_pending_commands_before_ray_marks_it_finished(
-    asyncio: bool, exits: bool, waits: bool, events: list[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The methods of an asyncio actor run at the same time, so none of them may stop the others."""
-    core = SimpleNamespace(current_actor_is_asyncio=lambda: asyncio, get_current_actor_should_exit=lambda: exits)
-    worker = SimpleNamespace(
-        mode=ray.WORKER_MODE, connected=True, core_worker=core, record_task_log_end=lambda *_: events.append("noted")
-    )
-    monkeypatch.setattr(ray._private.worker, "global_worker", worker)
-    monkeypatch.setattr(exit_hooks, "install_cancellation_check", lambda: None)
-    for _ in range(2):
-        exit_hooks.install_drain_hooks()
-    worker.record_task_log_end("task", 0)
-    assert events == ["waited at the end of this task"] * waits + ["noted"]
