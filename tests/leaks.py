@@ -36,6 +36,7 @@ BACKGROUND_THREADS = (
     "rayraft-descriptors",
     "rayraft-errors",
     "rayraft-helper",
+    "rayraft-remote",
     "rayraft-keepalives",
     "rayraft-lifelines",
     "rayraft-links",

@@ -25,6 +25,7 @@ from rayraft.client.requests.node_errors import copy_error
 from rayraft.client.requests.pipeline import Pipeline
 from rayraft.client.requests.session import OPEN_SESSION_REQUEST_NUMBER
 from rayraft.client.results import Packet, Result
+from rayraft.client.started import unfinished_commands
 from rayraft.client.watches.polls import ChangeFeedPolls, PollCallback
 from rayraft.errors import BadCall, ClientClosed, WrongGroup
 from rayraft.machine.api.change_feed import Poll
@@ -564,8 +565,9 @@ def _has_unattended_calls(packet: Packet) -> bool:
 
 def _unattended_waiting_commands() -> list[Packet]:
     waiting = [call for client in list(live_clients) for call in client.waiting_room.calls() if call.reads is None]
+    outcomes = [call.outcome for call in waiting] + unfinished_commands()
     # One that a thread is blocked on belongs to a daemon thread or another task.
-    return [call.outcome for call in waiting if not call.outcome.waiter_count]
+    return [outcome for outcome in outcomes if not outcome.done and not outcome.waiter_count]
 
 
 def log_leftovers() -> None:

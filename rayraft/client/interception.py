@@ -5,12 +5,12 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Callable, Coroutine, Iterator, Mapping
-from contextvars import ContextVar
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar
 from weakref import WeakKeyDictionary
 
 from rayraft.client.hints import is_in_finalizer
+from rayraft.client.scope import WORKFLOW_SCOPE as WORKFLOW_SCOPE
 from rayraft.client.waiting import SyncAndAsyncMethod, SyncOrAsync, Waitable, WaitGenerator, sync_and_async
 
 if TYPE_CHECKING:
@@ -18,7 +18,6 @@ if TYPE_CHECKING:
 
 Decorated = TypeVar("Decorated")
 
-WORKFLOW_SCOPE: ContextVar[Any] = ContextVar("rayraft_scope", default=None)  # see `rayraft.workflows.engine.branch`
 workflow_scope = WORKFLOW_SCOPE.get  # None outside workflows, which is all that a hot path checks
 # Set while a workflow's call makes a request to its run's own coordinator, which keeps the answer with the run.
 TICKET_SUFFIX: ContextVar[str] = ContextVar("rayraft_ticket_suffix", default="")

@@ -19,7 +19,7 @@ from rayraft.client.interception import (
     lazy_calls,
 )
 from rayraft.client.process.identity import this_process
-from rayraft.client.waiting import lazy_remote, wait_async
+from rayraft.client.waiting import SyncOrAsync, WaitGenerator, lazy_remote, start_remote, wait_async
 from rayraft.errors import BadCall, CommandTimeout
 from rayraft.machine.calls import ttl_seconds
 from rayraft.util.backoff import Backoff
@@ -100,10 +100,10 @@ class transaction(Generic[Arguments, Value]):
             time.sleep(backoff.next_jittered(lowest=0.0))
 
     def remote(self, kv: Handle, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Coroutine[Any, Any, Value]:
-        """Return a coroutine that runs the function in a thread."""
+        """Start the function in a thread, and return a result to await or to pass to `rayraft.get`."""
         name = getattr(self, "__name__", "transaction")
         if current_interceptor() is None or not isinstance(kv, Handle):
-            return lazy_remote(asyncio.to_thread(self, kv, *args, **kwargs), name)
+            return start_remote(_in_pool(functools.partial(self, kv, *args, **kwargs)), name)
         call = self._describe(kv, args, kwargs)
         lazy_calls[coroutine := lazy_remote(wait_async(intercepted(call)), name)] = call
         return coroutine
@@ -114,6 +114,10 @@ class transaction(Generic[Arguments, Value]):
         return call._replace(target=kv, keyed_operation=as_operation(functools.partial(self._run, kv)))
 
     __name__: str
+
+
+def _in_pool(work: Callable[[], Any]) -> WaitGenerator[Any]:
+    return (yield SyncOrAsync(work, lambda: asyncio.to_thread(work)))
 
 
 def _check_store(kv: object) -> None:

@@ -17,6 +17,8 @@ from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, cast
 
 from rayraft.client.hints import reject_await
 from rayraft.client.process.interrupts import SafeCondition, wait_for
+from rayraft.client.scope import is_in_workflow_function
+from rayraft.client.started import StartedCall
 
 Owner = TypeVar("Owner")
 Arguments = ParamSpec("Arguments")
@@ -143,8 +145,11 @@ class LazyCall:
     def result(self) -> Any:
         return self._method(*self._args, **self._kwargs)
 
+    def send(self) -> Waitable:
+        return self._method.remote(*self._args, **self._kwargs)  # type: ignore[no-any-return]
+
     def __await__(self) -> Generator[Any, None, Any]:
-        return self._method.remote(*self._args, **self._kwargs).__await__()  # type: ignore[no-any-return]
+        return self.send().__await__()
 
 
 class SyncOrAsync:
@@ -202,7 +207,7 @@ class sync_and_async(Generic[Owner, Arguments, Value]):
 
 
 class SyncAndAsyncMethod(Generic[Arguments, Value]):
-    """A bound `sync_and_async` method. Calling it blocks, and `remote` returns a coroutine."""
+    """A bound `sync_and_async` method. Calling it blocks, and `remote` does not."""
 
     __slots__ = ("_name", "generator")
 
@@ -219,8 +224,44 @@ class SyncAndAsyncMethod(Generic[Arguments, Value]):
         return wait(self._steps(args, kwargs))
 
     def remote(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Coroutine[Any, Any, Value]:
-        """Return a coroutine that runs the method without blocking the event loop."""
-        return lazy_remote(wait_async(self._steps(args, kwargs)), self._name)
+        """Start the method and return its result, which is also a coroutine."""
+        return start_remote(self._steps(args, kwargs), self._name)
+
+
+def start_remote(steps: WaitGenerator[Value], method: str) -> Coroutine[Any, Any, Value]:
+    """Send a method's first call from this thread, so that it keeps its place among the caller's calls."""
+    if is_in_workflow_function():  # its history numbers such calls in the order in which they are awaited
+        return lazy_remote(wait_async(steps), method)
+    remaining = _send_first_call(steps)
+    next(remaining)
+    return cast("Coroutine[Any, Any, Value]", StartedCall(method, lambda: wait_async(remaining)))
+
+
+def _send_first_call(steps: WaitGenerator[Value]) -> Generator[Any, Any, Value]:
+    """Pause once when the first call has been sent, and then continue as ``steps`` would."""
+    is_paused = False
+    try:
+        awaited = next(steps)
+        while True:
+            try:
+                if not is_paused:
+                    awaited = awaited.send() if isinstance(awaited, LazyCall) else awaited
+                    is_paused = True
+                    yield None
+                value = yield awaited
+            except BaseException as error:
+                awaited = steps.throw(error)
+            else:
+                awaited = steps.send(value)
+    except StopIteration as end:
+        if not is_paused:
+            yield None
+        result: Value = end.value
+        return result
+    except Exception:
+        if not is_paused:
+            yield None  # the error belongs to the result
+        raise
 
 
 def lazy_remote(coroutine: Coroutine[Any, Any, Value], method: str) -> Coroutine[Any, Any, Value]:

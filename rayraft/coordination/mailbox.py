@@ -67,6 +67,7 @@ RELEASE_WORKER_SLOT: ContextVar[Callable[[], None]] = ContextVar("rayraft_free_s
 # completes later.
 WITHDRAW_TIMEOUT_SECONDS = 0.5
 RECONNECT_SECONDS = 1.0  # between attempts to reach an unavailable group
+FIRST_POLL_WAIT_SECONDS = 1.0  # connecting blocks for that poll, so that requests are sent at once and in order
 MAX_SPARE_POLLS = 8
 SPARE_POLL_LATENCY_SECONDS = 0.005  # if commands are faster, a poll's round trip is too short to justify spare polls
 # A ticket of these commands gets one grant and no updates, so its grant may overtake earlier events.
@@ -205,6 +206,7 @@ class Mailbox:
             self._is_polling = False
             raise
         self._resend_failed()
+        self.polling_started.wait_done(min(timeout_s, FIRST_POLL_WAIT_SECONDS))
 
     @property
     def is_ready(self) -> bool:

@@ -113,11 +113,7 @@ def test_dropped_coroutine_warns_with_the_name_of_the_call() -> None:
 
 def check_dropped_coroutines(group: Any) -> None:
     calls: dict[str, Any] = {
-        "put": rayraft.Queue(group, "jobs").put,
-        "acquire": rayraft.Lock(group, "lock").acquire,
         "result": rayraft.Flow(group, "run").result,
-        "sleep": rayraft.sleep,
-        "len": rayraft.transaction(len),  # type: ignore[arg-type]
     }
     for name, method in calls.items():
         with pytest.warns(RuntimeWarning, match=rf"{name}\.remote\(\), which does nothing without await") as caught:
