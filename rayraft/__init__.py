@@ -5,11 +5,11 @@ This module only lists the public names, which load on first use. `docs/contribu
 layers.
 """
 
+import sys as _sys
 from typing import TYPE_CHECKING
 
 from rayraft.formats.importer import install_stored_names as _install_stored_names
 from rayraft.util import lazy
-from rayraft.util.uwsgi import wait_for_commands_after_requests as _wait_for_commands_after_requests
 
 # Type checkers read these imports, and the program reads the table below. A test keeps the two equal.
 if TYPE_CHECKING:
@@ -259,6 +259,9 @@ if not TYPE_CHECKING:  # to a type checker, a computed list would export nothing
     __all__ = sorted(_MODULE_BY_NAME.keys() - {"__version__"})
 
 _install_stored_names()
-_wait_for_commands_after_requests()
+if "uwsgi" in _sys.modules:  # it reads its hooks before an application may have connected
+    from rayraft.util import uwsgi as _uwsgi
+
+    _uwsgi.wait_for_commands_after_requests()
 lazy.add_lazy_attributes(__name__, _MODULE_BY_NAME)
 lazy.load_if_ray_is_imported()
