@@ -307,6 +307,8 @@ MOVED_MEMBERS = {
     "machine.moment:after_end": "machine.api.context:on_process_exit",
     "machine.travelling:make_cached": "machine.pickling.by_value:make_cached",
     "ray.connecting:connect": "connecting:connect",
+    "ray.durable.values:load_reference": "ray.durable.references:load_reference",
+    "ray.durable.values:the_actor": "ray.durable.reducers:the_actor",
     "ray.ground:Holder": "ray.machines.storage_checks:DirectoryUser",
     "ray.hosting.handle:HostedNode": "ray.process.hosting.handle:HostedNode",
     "ray.hosting.host:Host": "ray.process.hosting.host:Host",
