@@ -12,6 +12,7 @@ from rayraft.client.results import Packet, Reply, Result
 from rayraft.client.waiting import wait
 from rayraft.machine.calls import Raised
 from rayraft.machine.hashing.content import content_of
+from rayraft.workflows.engine.rules import HistoryRules
 from rayraft.workflows.values.call_identity import HASH_BYTES, call_hash
 
 # The history has one of these with each command's value or exception, so a replay raises only what the block raised.
@@ -27,10 +28,11 @@ class BatchedResult(Result[Any]):
 class RecordedBatch:
     """Takes the place of a `Batch` in a workflow. A replay collects the commands, but does not send them."""
 
-    def __init__(self, handle: Handle, return_exceptions: bool) -> None:
+    def __init__(self, handle: Handle, return_exceptions: bool, rules: HistoryRules) -> None:
         self._handle, self._group = handle, group_of(handle)
         self._batch = handle.batch(return_exceptions=True)
         self._return_exceptions = return_exceptions
+        self._rules = rules
         self._sent: list[Result] = []
         self._delivered = Packet(collecting=True)  # completes with the recorded outcomes
         self._hash = blake2b(digest_size=HASH_BYTES)
@@ -73,7 +75,7 @@ class RecordedBatch:
 
     def _send(self) -> list[tuple[bool | None, Any]]:
         self._batch.__exit__(None, None, None)
-        failed = FAILED if self._return_exceptions else FAILED_THE_BLOCK
+        failed = FAILED_THE_BLOCK if self._rules.batches_raise and not self._return_exceptions else FAILED
         outcomes: list[tuple[bool | None, Any]] = []
         for each in self._sent:
             try:

@@ -59,7 +59,7 @@ class CallRecorder:
         return CallResult(self._scope, _method_call(method, group, args, kwargs)).send()
 
     def batch(self, handle: Handle, return_exceptions: bool) -> RecordedBatch:
-        return RecordedBatch(handle, return_exceptions)
+        return RecordedBatch(handle, return_exceptions, self._scope.run.history.rules)
 
     def acquire(
         self, request: HoldingRequest, make: Callable[[str, Any], HoldingT | None]

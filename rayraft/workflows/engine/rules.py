@@ -30,4 +30,5 @@ class HistoryRules:
 
         self.is_strict: Final = is_strict and self.records_calls  # see `FLAG_STRICT`
         self.checks_commands: Final = self.is_strict  # a command with other arguments stops the replay
+        self.batches_raise: Final = self.is_strict  # the first error, at the end of the block
         self.adopts_threads: Final = self.is_strict  # see `rayraft.workflows.engine.threads`

@@ -17,6 +17,7 @@ from rayraft.errors import BadCall
 from rayraft.testing import Sandbox
 from rayraft.workflows.effects import command_keys
 from rayraft.workflows.engine import history
+from rayraft.workflows.engine.rules import HistoryRules
 from tests.coordination.support import WAIT_TIMEOUT, Thread
 from tests.support import until
 from tests.workflows.effects.test_flow_command_keys import (  # noqa: F401
@@ -80,6 +81,25 @@ def test_a_history_from_an_earlier_version_keeps_its_rule(coord: Any, kv: Any, m
     run.result()
     assert len([*rayraft.iterate(kv)]) == 1
     assert "with different arguments" in caplog.text
+
+
+def fail_in_batch(kv: Any) -> str:
+    kv.put("name", "text")
+    with kv.batch() as batch:
+        result = batch.increment("name")
+    try:
+        return result.result()
+    except TypeError:
+        return "caught"
+
+
+def test_a_batch_raises_its_error_only_in_a_history_of_this_version(coord: Any, kv: Any, monkeypatch: Any) -> None:
+    with pytest.raises(TypeError):
+        Flow(coord, "new", fail_in_batch, kv).result()
+    monkeypatch.setattr(
+        history, "HistoryRules", lambda generation, is_strict: HistoryRules(generation, is_strict=False)
+    )
+    assert Flow(coord, "old", fail_in_batch, kv).result() == "caught"
 
 
 # --- threads ----------------------------------------------------------------------------------------------------------
