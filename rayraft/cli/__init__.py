@@ -50,7 +50,7 @@ COMMANDS_BY_PANEL: Final = {
     common.HELP_PANEL_DATA: {
         "get": ("data", "Print the value of a key in a KeyValue."),
         "put": ("data", "Set a key in a KeyValue."),
-        "delete": ("data", "Delete a key from a KeyValue."),
+        "delete": ("data", "Delete a key, or a durable actor's state, from a KeyValue."),
         "scan": ("data", "List the keys and values of a KeyValue in key order."),
         "call": ("data", "Call a method on any object and print the result."),
         "watch": ("coordination", "Print an object's current contents, then stream its changes until Ctrl-C."),

@@ -34,8 +34,6 @@ TESTED_VERSIONS = "ray>=2.54,<2.62"
 API_ERRORS = ImportError, AttributeError, TypeError, KeyError  # a name, a signature or a field has changed
 _REGISTRATION_TIMEOUT_S = 10.0
 _REGISTRATION_POLL_S = 0.005
-# In the names of the coroutines that Ray and Serve hand to the event loop of the user's code.
-_METHOD_COROUTINES = "run_async_func_or_coro_in_event_loop.", "UserCallableWrapper."
 _attach_lock = threading.RLock()
 
 
@@ -334,13 +332,16 @@ def call_around_tasks(before: Callable[[object], None], after: Callable[[object]
     worker.record_task_log_end = wrap(worker.record_task_log_end, after)
 
 
+@_private_api
 def wrap_async_methods(wrap: Callable[[Any], Any]) -> None:
     """Run ``wrap(coroutine)`` in place of each method of an asyncio actor, and of each request of a Serve replica."""
+    # These are in the names of the coroutines that Ray and Serve hand to the event loop of the user's code.
+    makers = f"{ray._raylet.CoreWorker.run_async_func_or_coro_in_event_loop.__name__}.", "UserCallableWrapper."
     submit = asyncio.run_coroutine_threadsafe
 
     @functools.wraps(submit)
     def submit_wrapped(coro: Any, loop: asyncio.AbstractEventLoop) -> Any:
-        is_method = any(name in getattr(coro, "__qualname__", "") for name in _METHOD_COROUTINES)
+        is_method = any(name in getattr(coro, "__qualname__", "") for name in makers)
         return submit(wrap(coro) if is_method else coro, loop)
 
     if getattr(submit, "hook", None) is not wrap:

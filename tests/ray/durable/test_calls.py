@@ -285,6 +285,7 @@ def test_every_kind_of_member_is_saved_and_not_repeated(fake, monkeypatch):
     assert [*fake.stored_values(box).values()] == [["a", "b"], ["c", "d"]]
 
 
+@pytest.mark.long
 def test_a_streaming_response_saves_each_chunk(fake, monkeypatch):
     responses = pytest.importorskip("starlette.responses")
     monkeypatch.setattr(hosting, "is_starting_serve_replica", lambda: True)

@@ -31,7 +31,7 @@ from rayraft.replica import Replica
 from rayraft.replica.queries import query_runner
 from rayraft.replica.queries.spool import Spool
 from rayraft.util.buffers import Unjoined
-from tests.coordination.support import WAIT_TIMEOUT, Solo, solo
+from tests.coordination.support import WAIT_TIMEOUT, Solo, Thread, solo
 from tests.replica.support import Caller, Group, ask, result_of, status_of
 from tests.support import until
 
@@ -238,7 +238,7 @@ def test_single_key_watch_does_not_read_other_keys_with_that_prefix(monkeypatch:
 def test_known_slow_query_blocks_neither_commands_nor_other_queries(tmp_path: Path) -> None:
     with forking(Reports, slow="when_open") as (group, reports):
         reports.add(3)
-        slow = reports.when_open.remote(str(tmp_path / "gate"))
+        slow = Thread(lambda: reports.when_open(str(tmp_path / "gate")))  # a caller's own commands wait for its query
         until(lambda: group.do(lambda: group.replica.query_runner.deferred_queries))
         reports.add(2)
         assert len(reports.all()) == 5
