@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextvars
 import contextlib
 import os
 import socket
@@ -60,7 +61,7 @@ def check_large_and_slow_queries(store: rayraft.Handle, gate: Path) -> None:
     with rayraft.watch(store, "part") as watch:
         assert [watch.next(HANG_TIMEOUT)[1:3] for _ in expected] == expected
 
-    slow = store.count_when_open.remote(str(gate))
+    slow = contextvars.Context().run(store.count_when_open.remote, str(gate))  # as another caller, whom no put awaits
     until(Path(f"{gate}.begun").exists)
     store.put("part000", "written meanwhile")
     assert store.get("part000") == "written meanwhile"

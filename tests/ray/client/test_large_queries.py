@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextvars
 import os
 from collections.abc import Callable
 from pathlib import Path
@@ -35,7 +36,7 @@ def test_large_and_slow_queries_leave_the_group_serving(store: rayraft.Handle, t
 
 def test_endless_query_blocks_no_writes_and_its_process_is_killed(store: rayraft.Handle, tmp_path: Path) -> None:
     assert store.increment("writes") == 1
-    endless = store.spin.remote(str(tmp_path))
+    endless = contextvars.Context().run(store.spin.remote, str(tmp_path))  # as another caller
     [first] = until(lambda: os.listdir(tmp_path))
     assert store.increment("writes") == 2
     assert endless.result() == "done"
