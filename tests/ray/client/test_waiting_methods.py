@@ -8,6 +8,7 @@ import signal
 import pytest
 
 import rayraft
+from tests.support import HANG_TIMEOUT
 
 
 def topics_class(minimum):
@@ -41,6 +42,7 @@ def test_waiting_calls_survive_a_failover_and_use_an_upgraded_guard(start_shared
         closed.result()
     os.kill(topics.cluster.status()[topics.cluster.leader()].pid, signal.SIGKILL)
     assert topics.exists("news")
+    topics.cluster.wait_until_equal(HANG_TIMEOUT)  # an upgrade needs the killed node back
     topics.cluster.upgrade(topics_class(1))
     assert rayraft.get(takes) == [*range(20)]
 
