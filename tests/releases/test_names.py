@@ -47,6 +47,9 @@ NAMES = {
     "rayraft.coordination.schedules": ["Schedule", "Scheduler"],
     "rayraft.coordination.steps": ["StepFunction", "as_completed", "step", "this_step", "wait", "wait_first"],
     "rayraft.coordination.tasks": ["Failure"],
+    "rayraft.machine.api.services": ["WithServices"],
+    "rayraft.machine.api.timers": ["AtEnd", "Timer", "WithTimers"],
+    "rayraft.workflows.steps": ["StepFunction"],
     "rayraft.errors": [
         "AccessDenied",
         "ArchiveError",

@@ -124,7 +124,8 @@ class Run(Struct):
     def received_messages(self, start: int = 0) -> set[str]:
         """Return the keys of the messages that the `receive` calls from the entry ``start`` on refer to."""
         steps = islice(self.steps.values(), start, None)
-        return {data.decode() for call, _, well, data, _ in steps if well and call == "receive()"}
+        # In the oldest histories, the entry holds a pickle, which matches no key.
+        return {data.decode(errors="replace") for call, _, well, data, _ in steps if well and call == "receive()"}
 
     def unread_mail(self, unchecked: Collection[str] = ()) -> list[bytes]:
         """Return the messages that the workflow has not received, and those whose keys are ``unchecked``."""
