@@ -27,11 +27,6 @@ _OUTAGES = CommandTimeout, NoQuorum, NoSuchGroup, Overloaded, SessionExpired
 _REQUIRED_COMMANDS = frozenset({"commit", "put_if", "version"})
 
 
-def is_store(handle: Handle) -> bool:
-    """Return whether durable actors can keep their states in this object."""
-    return group_of(handle).commands >= _REQUIRED_COMMANDS
-
-
 class Outage:
     """Warns while the store does not answer."""
 
@@ -50,7 +45,7 @@ class Outage:
 
 class Connection:
     def __init__(self, handle: Handle) -> None:
-        if not is_store(handle):
+        if not group_of(handle).commands >= _REQUIRED_COMMANDS:
             raise BadConfiguration(
                 f"the store {handle.name!r} of a durable actor must be a KeyValue or DiskKeyValue. Start one with "
                 "rayraft.start(rayraft.KeyValue, name=..., data_dir=...), and pass its name as store="
