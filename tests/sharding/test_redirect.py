@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+import rayraft
 from rayraft.client.client import Client
 from rayraft.client.handle import Handle, client_of
 from rayraft.client.process.pool import PooledClientProvider
@@ -18,9 +19,10 @@ from rayraft.machine.sharding.routes import slot_for_key
 from rayraft.machine.wire.archived_calls import ENVELOPE_PREFIX, ArchivedCall, envelop
 from rayraft.machine.wire.requests import SHARDED_ONLINE_REPLY, Consistency
 from rayraft.sharding.handle import ShardedHandle
+from rayraft.sharding.operations import ShardCommand
 from rayraft.sharding.redirect import redirect_when_sharded
 from tests.seeded import run_each
-from tests.sharding.support import CONFIG, Spread, side_by_side, spread
+from tests.sharding.support import CONFIG, Diary, Spread, side_by_side, spread
 from tests.soak import Seeds
 from tests.support import until
 
@@ -199,6 +201,13 @@ def test_failure_to_connect_is_explained_and_retried(diary: Spread) -> None:
 # --- removed shards ---------------------------------------------------------------------------------------------------
 
 
+class RestartableDiary(Diary):
+    @rayraft.command(keys="people")
+    def restart(self, people: list[str]) -> None:
+        for who in people:
+            self.notes[who] = [0]
+
+
 def note_in_batch(kv: Any) -> int:
     with kv.batch() as batch:
         for who in PEOPLE:
@@ -221,12 +230,13 @@ def test_handle_refreshes_its_table_when_a_shard_is_gone(is_connected: bool) -> 
     def not_found(_: float) -> Any:
         raise NoSuchGroup("no such shard")
 
-    with spread(2, 2) as diary:
+    with spread(2, 2, RestartableDiary) as diary:
         diary.handle().options(chunked=True).note_all(dict.fromkeys(PEOPLE, 0))
         diary.reshard(1)
         stop(diary.groups[1])
         for name, call in CALLS.items():
-            diary.held(0).notes.update({who: [0] for who in PEOPLE})
+            # By a command: the node would take a direct change for the write of a query, and roll it back.
+            diary.order(ShardCommand(0, "restart", (PEOPLE,)))
             second = diary.connect(1) if is_connected else Handle(ClientProvider(not_found, CONFIG), diary)  # type: ignore[arg-type]
             with ShardedHandle([diary.connect(0), second], diary.spread) as kv:
                 assert call(kv) == len(PEOPLE), name
