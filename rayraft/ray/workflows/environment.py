@@ -57,10 +57,22 @@ class Environment:
     def key(self, group: str) -> str:
         """Return the key of this environment's worker pool, which is the same in every job and Ray cluster.
 
-        Its second part omits the import path, which differs between the programs of one deployment.
+        Its second part omits the import path, which differs between the programs of one deployment. That part is
+        salted with the first, so that a copy of the group can check it under any name.
         """
-        parts = self.serialize(), replace(self, import_path=[]).serialize()
-        return KEY_SEPARATOR.join(_hash(SESSION_DIRECTORY_PATTERN.sub(b"", part), group) for part in parts)
+        first = _hash(self.serialize(), group)
+        return first + KEY_SEPARATOR + self._hash_without_import_path(first)
+
+    def can_replace(self, lost_key: str) -> bool:
+        """Return whether this environment may take over the runs of a lost one, because only the import paths differ.
+
+        Keys from 1.3.0 and before have one part, and their runs continue in any environment, as they did then.
+        """
+        first, _, second = lost_key.partition(KEY_SEPARATOR)
+        return not second or second == self._hash_without_import_path(first)
+
+    def _hash_without_import_path(self, salt: str) -> str:
+        return _hash(replace(self, import_path=[]).serialize(), salt)
 
     @property
     def packages(self) -> list[str]:
@@ -73,17 +85,10 @@ class Environment:
         return not any(value.startswith(SETUP_HOOK_PREFIX) for value in self.runtime_env.get("env_vars", {}).values())
 
 
-def can_replace(key: str, lost_key: str) -> bool:
-    """Return whether an environment may take over the runs of a lost one, because only their import paths differ.
-
-    Keys from 1.3.0 and before have one part, and their runs continue in any environment, as they did then.
-    """
-    return lost_key.partition(KEY_SEPARATOR)[2] in ("", key.partition(KEY_SEPARATOR)[2])
-
-
 @lru_cache(maxsize=16)
-def _hash(serialized: bytes, group: str) -> str:
-    return hashlib.pbkdf2_hmac("sha256", serialized, f"rayraft/{group}".encode(), HASH_ROUNDS, 8).hex()
+def _hash(serialized: bytes, salt: str) -> str:
+    portable = SESSION_DIRECTORY_PATTERN.sub(b"", serialized)
+    return hashlib.pbkdf2_hmac("sha256", portable, f"rayraft/{salt}".encode(), HASH_ROUNDS, 8).hex()
 
 
 def _explicit_namespace(namespace: str) -> str | None:

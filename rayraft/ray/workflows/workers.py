@@ -33,7 +33,7 @@ from rayraft.ray.discovery.names import Groups, actor_names, is_worker_of, worke
 from rayraft.ray.machines.scheduling import colocation_options, is_misplaced
 from rayraft.ray.workflows.actors import create_actors, pool_actors, serve_group, was_restarted
 from rayraft.ray.workflows.dispatching import PoolReconciler
-from rayraft.ray.workflows.environment import Environment, can_replace, find_environment, preserve_environment
+from rayraft.ray.workflows.environment import Environment, find_environment, preserve_environment
 from rayraft.ray.workflows.tasks import externalize, launch, wait_releasing_cpus
 from rayraft.workflows.engine.backend import WorkflowBackend
 from rayraft.workflows.engine.execution import RunExecution
@@ -348,7 +348,8 @@ def resume_workers(coordinator: Handle, *, was_down: bool = False, is_from_backu
         return
     if was_down:  # the dispatcher takes seconds to start
         coordinator.report_clock(time.time())
-    pools, actors, own = coordinator.worker_pools(), {*actor_names()}, Environment.current().key(group)
+    pools, actors, environment = coordinator.worker_pools(), {*actor_names()}, Environment.current()
+    own = environment.key(group)
     pools[SHARED_POOL] = {"generation": 0, "runs": unfinished - sum(pool["runs"] for pool in pools.values())}
     lost = {
         key: pool["runs"]
@@ -357,7 +358,7 @@ def resume_workers(coordinator: Handle, *, was_down: bool = False, is_from_backu
         and actors.isdisjoint(pool_actors(group, key, pool["generation"]))
         and find_environment(group, key) is None
     }
-    adopted = {key: runs for key, runs in lost.items() if can_replace(own, key.partition(POOL_KEY_SEPARATOR)[0])}
+    adopted = {key: runs for key, runs in lost.items() if environment.can_replace(key.partition(POOL_KEY_SEPARATOR)[0])}
     for modules in {key.partition(POOL_KEY_SEPARATOR)[2] for key in pools.keys() - {DISPATCHER}}:
         replaced = [key for key in adopted if key.partition(POOL_KEY_SEPARATOR)[2] == modules]
         if replaced or coordinator.displaced_runs(own + (POOL_KEY_SEPARATOR + modules if modules else "")):

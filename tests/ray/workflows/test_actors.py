@@ -172,20 +172,22 @@ def test_runtime_env_key_does_not_depend_on_the_ray_session() -> None:
     assert key("session_1", "live") == key("session_2", "live") != key("session_1", "test")
 
 
-def test_only_an_environment_with_the_same_settings_takes_over_runs() -> None:
-    def key(region: str, path: str) -> str:
-        return Environment({"env_vars": {"REGION": region}}, [path], None).key("coord")
+@pytest.mark.parametrize("group", ["coord", "its copy"])
+def test_only_an_environment_with_the_same_settings_takes_over_runs(group: str) -> None:
+    def job(region: str, path: str) -> Environment:
+        return Environment({"env_vars": {"REGION": region}}, [path], None)
 
-    assert environment.can_replace(key("eu", "/admin"), key("eu", "/app"))
-    assert not environment.can_replace(key("us", "/app"), key("eu", "/app"))
-    assert environment.can_replace(key("us", "/app"), "0123456789abcdef"), "a key from 1.3.0"
+    lost = job("eu", "/app").key(group)
+    assert job("eu", "/admin").can_replace(lost)
+    assert not job("us", "/app").can_replace(lost)
+    assert job("us", "/app").can_replace("0123456789abcdef"), "a key from 1.3.0"
 
 
 @pytest.mark.parametrize("region", ["eu", "us"])
 def test_restart_moves_runs_only_to_an_equal_runtime_env(
     coord: Handle, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, region: str
 ) -> None:
-    pool = Environment({"env_vars": {"REGION": "eu"}}, ["/app"], None).key(coord.name)
+    pool = Environment({"env_vars": {"REGION": "eu"}}, ["/app"], None).key("the original's name")
     coord.open_pool(pool, time.time())
     coord.begin_run("run", b"code", time.time(), 0.0, pool)
     monkeypatch.setattr(Environment, "current", lambda: Environment({"env_vars": {"REGION": region}}, [], None))
