@@ -37,7 +37,7 @@ class GroupKeepalive:
         self._target, self._nodes = target, tuple(nodes)
         self._endpoints: GatewayEndpoints | None = None  # keeps the connection open, so it is created when needed
         self._sent_at, self._interval = -inf, RETRY_SECONDS
-        self._was_answered = True
+        self._was_answered = bool(self._nodes)  # otherwise they are looked up at once
         self._calls: list[PendingReply | None] = []  # the latest keepalive to each node
         self._lease_interval = RETRY_SECONDS
         self.seen_at = time.monotonic()  # when the group was last not known to be shut down
@@ -79,12 +79,19 @@ class Keepalives:
         self._thread: threading.Thread | None = None
 
     def add(self, endpoints: GatewayEndpoints) -> None:
+        """Keep a group informed. A shard may be removed and pass on its owned keys, so inform the first shard too."""
         connection, target = endpoints.connection, endpoints.target
-        with self._lock:
-            key = connection.address, connection.credentials, target
-            self._groups.setdefault(key, GroupKeepalive(connection, target, endpoints.nodes))
+        self._add(connection, target, endpoints.nodes)
+        name, _, shard_number = target.group.partition("#")
+        if shard_number:
+            self._add(connection, target._replace(group=f"{name}#0"), ())
         if has_process_name():
             self.start()
+
+    def _add(self, connection: GatewayConnection, target: Target, nodes: Iterable[NodeId]) -> None:
+        with self._lock:
+            key = connection.address, connection.credentials, target
+            self._groups.setdefault(key, GroupKeepalive(connection, target, nodes))
 
     def start(self) -> None:
         with self._lock:

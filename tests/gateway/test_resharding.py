@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import pickle
+from queue import SimpleQueue
 from typing import Any
 
 import cloudpickle
 import pytest
+from msgspec import msgpack
 
 import rayraft
 from rayraft.gateway.protocol import ALL_SHARDS, Description, Target
 from rayraft.gateway.server import Gateway, GatewayConfig
 from rayraft.gateway.tokens import TokenSet
+from rayraft.machine.api.change_feed import Poll
 from rayraft.machine.wire.requests import SHARDED_ONLINE_REPLY
+from tests.gateway.support import WAIT_TIMEOUT
 from tests.sharding.support import Spread, spread
 from tests.sharding.test_redirect import PEOPLE, stop
 
@@ -52,5 +56,21 @@ def test_handles_follow_to_two_shards_and_back() -> None:
                 diary.reshard(1)
                 stop(diary.groups[1])
                 assert [kv.read(who) for who in PEOPLE] == [[0, 1, 2]] * len(PEOPLE)
+        finally:
+            gateway.close()
+
+
+def test_client_of_one_shard_keeps_the_first_shard_informed_that_it_lives() -> None:
+    """The shard that receives its owned keys asks all shards that remain whether they hear from it."""
+    with spread(1, 2) as diary:
+        polls: SimpleQueue[bytes] = SimpleQueue()
+        diary.groups[0].poll = lambda node, poll, done: polls.put(poll)  # type: ignore[method-assign]
+        directory: Any = Directory(diary)
+        directory.describe = lambda target: Description("id", {"count": False}, {}, {target.group: [1, 2, 3]})
+        gateway = Gateway(GatewayConfig("127.0.0.1", 0, TokenSet([TOKEN]), None, allows_plain=True), directory)
+        try:
+            with rayraft.connect(f"rayraft://127.0.0.1:{gateway.port}/diary#1", token=TOKEN):
+                owner = rayraft.this_process()
+                assert msgpack.decode(polls.get(timeout=WAIT_TIMEOUT), type=Poll).topic == f"@{owner}"
         finally:
             gateway.close()

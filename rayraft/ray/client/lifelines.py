@@ -7,6 +7,7 @@ to exit.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import threading
 import time
@@ -14,6 +15,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from rayraft.client.process.identity import has_process_name, on_process_name_assigned, this_process
+from rayraft.errors import NoSuchGroup
 from rayraft.links.frames import Kind
 from rayraft.links.link import Link
 from rayraft.machine.api.change_feed import POLL_FROM_CURRENT_POSITION, Poll, encode
@@ -22,7 +24,7 @@ from rayraft.ray.client.callers import NodeCaller, RayClientCaller
 from rayraft.ray.client.connection import RayClientConnection, current_connection, inherit_connection
 from rayraft.ray.context import ray_is_up, ray_shutdown_error
 from rayraft.ray.discovery.binding import running_name
-from rayraft.ray.discovery.names import NodeKey, node_handle
+from rayraft.ray.discovery.names import NodeKey, find_nodes, node_handle, object_name_of, shard_name, shard_number_of
 from rayraft.ray.discovery.resolver import ActorResolver
 from rayraft.ray.pending import PendingCall
 from rayraft.util.per_process import PerProcess
@@ -130,8 +132,19 @@ class Lifelines:
                     line.update_handle(handle)
                 else:
                     self._lifeline_by_node[key] = Lifeline((group, node), handle, self._wakeup.set)
+        if connection is not None and shard_number_of(group):
+            self._add_first_shard(object_name_of(group), connection)
         if has_process_name():
             self.start_reconnect_thread()
+
+    def _add_first_shard(self, name: str, connection: RayClientConnection) -> None:
+        """No machine can report on a process behind Ray Client, and any other shard may be removed."""
+        first = shard_name(name, 0)
+        with self._lock:
+            groups = {group for (group, _), each in self._lifeline_by_node if each is connection}
+        if groups.isdisjoint({name, first}):
+            with contextlib.suppress(NoSuchGroup):  # the next lookup of the other shard tries again
+                self.add_nodes(first, find_nodes(running_name(first)))
 
     def start_reconnect_thread(self) -> None:
         self._wakeup.set()

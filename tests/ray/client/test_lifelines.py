@@ -33,3 +33,17 @@ def test_process_without_a_direct_link_sends_keepalives_by_ray_calls(monkeypatch
     clock[0] += 100.0
     line.reconnect()
     assert len(asked) == 3
+
+
+def test_ray_client_of_one_shard_has_lifelines_to_the_first_shard(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its own shard may be removed, and nobody can ask its machine."""
+    lines = list[Any]()
+    monkeypatch.setattr(lifelines, "current_connection", lambda: "a connection")
+    monkeypatch.setattr(lifelines, "has_process_name", lambda: False)
+    monkeypatch.setattr(lifelines, "running_name", lambda group: group)
+    monkeypatch.setattr(lifelines, "find_nodes", lambda group: {1: f"actor of {group}"})
+    monkeypatch.setattr(lifelines, "Lifeline", lambda key, handle, wake: lines.append(handle))
+    found = lifelines.Lifelines()
+    for group in ("kv#1", "kv#2", "other"):
+        found.add_nodes(group, {1: f"actor of {group}"})
+    assert sorted(lines) == ["actor of kv#0", "actor of kv#1", "actor of kv#2", "actor of other"]
