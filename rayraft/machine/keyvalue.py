@@ -302,17 +302,15 @@ class KeyValue(HandleMembers):
         return _plain(key) in self._data
 
     @query(prefix="prefix", merge=_in_order)
-    def scan(
-        self, prefix: str = "", limit: int | None = None, after: str | None = None, *, start: str | None = None
-    ) -> list[tuple[str, Any]]:
+    def scan(self, prefix: str = "", limit: int | None = None, after: str | None = None) -> list[tuple[str, Any]]:
         """Return up to ``limit`` items whose keys start with ``prefix``, in key order.
 
         With ``after``, return only the items strictly after that key. `rayraft.iterate` uses this for pagination. To
-        begin at a key, use `scan_range`. ``start`` is the former name of ``after``, which stored code may use.
+        begin at a key, use `scan_range`.
         """
         if limit is not None and limit < 0:
             raise ValueError(f"limit must not be negative: {limit}")
-        prefix, after = _plain(prefix), _plain(start if after is None else after)
+        prefix, after = _plain(prefix), _plain(after)
         found: list[tuple[str, Any]] = []
         lowest, inclusive = (prefix, True) if after is None or after < prefix else (after, False)
         for key in self._keys.irange(minimum=lowest, inclusive=(inclusive, True)):

@@ -81,7 +81,7 @@ class KeyValueModel(RuleBasedStateMachine):
         found = sorted(item for item in self.model.items() if item[0].startswith(prefix))
         assert ask(self.store, "scan", prefix, limit) == found[:limit]
         behind = [item for item in found if start is None or item[0] > start]
-        assert ask(self.store, "scan", prefix, limit, start=start) == behind[:limit]
+        assert ask(self.store, "scan", prefix, limit, after=start) == behind[:limit]
 
     @invariant()
     def nothing_is_lost_or_invented(self) -> None:
@@ -140,7 +140,7 @@ def test_str_subclass_key_is_treated_as_a_plain_string(store_class: type, key: A
     assert store.contains(key)
     found = store.get_many([key, "blue"]) | store.get_many(["green", key]) | store.get_many([5])
     assert found == {"blue": 3, "red one": 4}
-    assert store.scan(Name("red")) == store.scan(start=Name("blue")) == [("red one", 4)]
+    assert store.scan(Name("red")) == store.scan(after=Name("blue")) == [("red one", 4)]
     assert {type(name) for name in (*found, *store._data, *store._keys.irange())} == {str}
     assert store.delete(key)
     assert store.count() == 1
@@ -200,7 +200,7 @@ def test_scan_paginates_from_a_start_key(store_class: type) -> None:
     store = ObjectMachine(store_class)
     run(store, "put_many", {"before": 0, **{f"item {number}": number for number in range(7)}, "later": 0})
     pages, last = [], None
-    while page := ask(store, "scan", "item", 3, start=last):
+    while page := ask(store, "scan", "item", 3, after=last):
         pages.append([value for _, value in page])
         last = page[-1][0]
     assert pages == [[0, 1, 2], [3, 4, 5], [6]]
@@ -222,4 +222,6 @@ def test_after_excludes_its_key_and_a_range_includes_its_start() -> None:
     store = KeyValue()
     store.put_many({"a": 1, "b": 2})
     assert store.scan(after="a") == [("b", 2)]
+    with pytest.raises(TypeError, match="unexpected keyword argument 'start'"):
+        ask(ObjectMachine(KeyValue), "scan", start="a")
     assert store.scan_range(start="a") == [("a", 1), ("b", 2)]
