@@ -26,7 +26,7 @@ class CommandTimeout(RayraftError, TimeoutError):
 
 
 class Overloaded(RayraftError):
-    """Too many calls are in flight, or the group has no room for another idempotency key. The call had no effect."""
+    """Too many calls are in flight, or there is no room for another key, job ID or fence. The call had no effect."""
 
 
 class SessionExpired(RayraftError):

@@ -102,8 +102,9 @@ class Queue(TaskSource[Job]):
     ) -> WaitGenerator[bool]:
         """Add a job. If the queue is full, wait for space and raise `queue.Full` after ``timeout`` seconds.
 
-        An ``id`` makes the call idempotent: if a job with this ID exists or is among the last 100,000 completed,
-        nothing changes and the result is False. ``delay`` postpones the job by that many seconds.
+        An ``id`` makes the call idempotent: if a job with this ID exists, was completed within an hour or is among
+        the last 100,000 completed, nothing changes and the result is False. ``delay`` postpones the job by that many
+        seconds.
         """
         return bool((yield from self._put([item], block, timeout, None if id is None else [id], delay)))
 

@@ -70,7 +70,7 @@ def export_slots(services: Services, obj: Any, move: int, slots: list[int]) -> b
     keys = _existing_keys(obj, shard.index.pop_slots(slots))
     part = _extract_keys(obj, keys)
     try:
-        packed: bytes = cloudpickle.dumps((keys, part, services.fences))
+        packed: bytes = cloudpickle.dumps((keys, part, services.fences.tokens()))
     except Exception as error:
         _insert_keys(obj, part)
         shard.index = None
@@ -107,7 +107,7 @@ def import_slots(
             raise BadCall(f"another process is also sending move {move}")
         keys, part, fences = loads_call(packed, names, APPLY_CONTEXT.command_purpose)
         _insert_keys(obj, part)
-        services.merge_fences(fences)
+        services.fences.merge(fences)
         shard.set_ownership(slots, True)
         shard.last_move = move
         if shard.row_index is not None:

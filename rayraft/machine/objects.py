@@ -574,7 +574,7 @@ class ObjectMachine:
         if not is_users_command:
             raise BadCall(self._unknown_method_message(call.method))
         if fence is not None:
-            self.services.check_fence(*fence)
+            self.services.fences.admit(*fence)
         return call
 
     def _run_command(self, call: Call) -> Any:

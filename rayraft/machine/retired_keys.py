@@ -1,4 +1,7 @@
-"""Short hashes of the idempotency keys whose records were dropped before their time was up."""
+"""Short hashes of the idempotency keys whose records were dropped before their time was up.
+
+The stored source of `Coordinator` imports `RetiredKeys` for the IDs of jobs, so its behavior must never change.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ class RetiredKeys:
     """A hash set that takes 16 bytes per key, where a dict would take over 100. Its content depends only on the log.
 
     1. No bucket is empty, and the entries of each are in the order of their expiry.
-    2. A key stays until its expiry, rounded up to a minute. Only `expire` removes it.
+    2. A key stays until its expiry, rounded up to a minute. Only `expire` and `discard` remove it.
     """
 
     __slots__ = ("_expired_minute", "buckets", "count")
@@ -48,6 +51,15 @@ class RetiredKeys:
         offset = _offset_after(bucket, minute)
         bucket[offset:offset] = _ENTRY.pack(short_hash, slot, minute)
         self.count += 1
+
+    def discard(self, key: bytes) -> None:
+        number = _bucket_number(key)
+        bucket = self.buckets.get(number, bytearray())
+        if (offset := _find(bucket, key[:_HASH_BYTES])) >= 0:
+            del bucket[offset : offset + _ENTRY.size]
+            self.count -= 1
+            if not bucket:
+                del self.buckets[number]
 
     def expire(self, now: int) -> None:
         """Remove the keys whose time is up."""

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from copy import copy
 from typing import Any, NamedTuple
 
-from rayraft.errors import StaleFence
 from rayraft.machine.ambient.entry_clock import EntryClock
 from rayraft.machine.api.change_feed import ChangeFeed
+from rayraft.machine.api.fences import Fences
 from rayraft.machine.api.timers import Timers, WithTimers
 from rayraft.machine.code.argument_classes import ArgumentClasses
 from rayraft.machine.disk.rows import RowStore
@@ -17,7 +17,6 @@ from rayraft.machine.idempotency import IdempotencyKeys
 from rayraft.machine.pickling.global_generators import GlobalGenerators
 from rayraft.machine.sharding.shard import Shard
 
-MAX_FENCES = 100_000  # the least recently used fence is evicted first
 TOKENS_PER_SECOND = 1_000_000
 
 
@@ -63,7 +62,7 @@ class Services:
         self.clock = EntryClock()
         self.argument_classes = ArgumentClasses()
         self.generators = GlobalGenerators()
-        self.fences: dict[str, int] = {}  # name -> newest token, least recently used first
+        self.fences = Fences()
         self.idempotency_keys = IdempotencyKeys()
         self.initial_rows: list[bytes] | None = None  # `initial_row_digests`, if they were stored at bootstrap
 
@@ -89,25 +88,6 @@ class Services:
         self._last_token = max(self._last_token + 1, bootstrap_time * TOKENS_PER_SECOND)
         return self._last_token
 
-    def merge_fences(self, fences: Mapping[str, int]) -> None:
-        """Merge the newest fencing token of each lock, received with keys that move here from another shard."""
-        for name, token in fences.items():
-            self.fences[name] = max(token, self.fences.pop(name, 0))
-        while len(self.fences) > MAX_FENCES:
-            del self.fences[next(iter(self.fences))]
-
-    def check_fence(self, name: str, token: int) -> None:
-        """Record a lock's fencing token, or raise StaleFence if an earlier call had a newer one."""
-        newest = self.fences.pop(name, 0)
-        self.fences[name] = max(newest, token)
-        if len(self.fences) > MAX_FENCES:
-            del self.fences[next(iter(self.fences))]
-        if token < newest:
-            raise StaleFence(
-                f"this call was made under {name!r} with token {token}, but the lock was lost: a holder with the "
-                f"newer token {newest} has since made a call. This call had no effect"
-            )
-
     # --- rollbacks, snapshots and digests -----------------------------------------------------------------------------
 
     def checkpoint(self, keep: Callable[[Any], Any] = copy) -> tuple[Any, ...]:
@@ -127,7 +107,8 @@ class Services:
             "feed": (self.feed.last_event_number, list(self.feed.events)) if self.feed.last_event_number else None,
             "old": self.feed.deleted_values,
             "token": self._last_token,
-            "fences": self.fences,
+            "fences": self.fences.tokens(),
+            "fence_times": self.fences.times(),
             "keys": self.idempotency_keys.dump(),
             "shard": self.shard.to_snapshot(),
             "clock": self.clock.saved(),
@@ -148,7 +129,7 @@ class Services:
         last, events = used.get("feed", (0, []))
         self.feed.load(last, events, used.get("old", {}))
         self._last_token = used.get("token", 0)
-        self.fences = dict(used.get("fences", {}))
+        self.fences = Fences(used.get("fences"), used.get("fence_times", ()))
         self.idempotency_keys = IdempotencyKeys(used.get("keys", b""))
         self.clock = EntryClock(*used.get("clock", ()))
         self.generators.restore(used.get("generators", {}))
@@ -162,8 +143,9 @@ class Services:
         summary: tuple[Any, ...] = (
             (self.timers.last_timer_id, self.timers.summary()) if self.timers.last_timer_id else ()
         )
-        if self.feed.last_event_number or self._last_token or self.fences:
-            summary = *summary, "services", self.feed.last_event_number, self._last_token, self.fences
+        fences = self.fences.tokens()
+        if self.feed.last_event_number or self._last_token or fences:
+            summary = *summary, "services", self.feed.last_event_number, self._last_token, fences
         if shard := self.shard.summary():
             summary = *summary, "shard", shard
         if keys := self.idempotency_keys.digest():
@@ -174,4 +156,4 @@ class Services:
         self.timers.check()
         self.feed.check()
         self.idempotency_keys.check()
-        assert max(self.fences.values(), default=0) >= 0, "2: tokens are non-negative"
+        assert max(self.fences.tokens().values(), default=0) >= 0, "2: tokens are non-negative"

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Hashable, Iterable, Sequence
+from hashlib import blake2b
 from heapq import heappop, heappush
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
+from rayraft.errors import Overloaded
+from rayraft.machine.api.context import now
 from rayraft.machine.code.former_names import renamed_from
 from rayraft.machine.coordination.indexes import TicketIndex, without_indexes
 from rayraft.machine.coordination.places import process_of
 from rayraft.machine.coordination.retries import Retrying
+from rayraft.machine.retired_keys import RetiredKeys
 
 if TYPE_CHECKING:
     from rayraft.machine.coordination.coordinator import Coordinator
@@ -18,11 +22,47 @@ if TYPE_CHECKING:
 Job: TypeAlias = tuple[Any, int]  # (value, attempt count)
 # Whether the job is requeued unless finished, its TTL, and optionally its failure limit.
 Taker: TypeAlias = tuple[Any, ...]
-REMEMBERED: Final = 100_000  # completed job IDs kept for deduplication; up to twice as many may be known
+REMEMBERED: Final = 100_000  # IDs of completed jobs that are kept whatever their age
+ID_LIFETIME_MS: Final = 3_600_000  # of log time, after the job's completion
+MAX_RETIRED_IDS: Final = 10_000_000
+
+
+class RetiredIds(Retrying, kw_only=True):  # kw_only puts this field last
+    """Keeps short hashes of the IDs that are no longer among the last `REMEMBERED`, until their time is up."""
+
+    retired: Any = None  # a `RetiredKeys` once it is needed; stored as its buckets
+
+    def _retire(self, name: str, completed_at: int) -> None:
+        expires_at = completed_at + ID_LIFETIME_MS
+        if expires_at >= _now_ms():
+            self.retired = self.retired or RetiredKeys()
+            self.retired.add(_hash_id(name), 0, expires_at)
+
+    def _expire_ids(self) -> None:
+        if self.retired is not None:
+            self.retired.expire(_now_ms())
+
+    def _is_retired(self, name: str) -> bool:
+        return self.retired is not None and _hash_id(name) in self.retired
+
+    def _check_room_for_ids(self) -> None:
+        if self.retired is not None and self.retired.count >= MAX_RETIRED_IDS:
+            raise Overloaded(
+                f"this queue has completed {MAX_RETIRED_IDS:,} jobs with IDs within an hour, which is the limit, so "
+                "this call added no job. Try again later, or spread the jobs over several queues"
+            )
+
+
+def _now_ms() -> int:
+    return round(now() * 1000)
+
+
+def _hash_id(name: str) -> bytes:
+    return blake2b(name.encode(errors="surrogatepass"), digest_size=16).digest()
 
 
 @renamed_from("rayraft.machine.coordination.queues.Jobs")
-class QueueState(Retrying):
+class QueueState(RetiredIds):
     """The jobs of one queue.
 
     1. A job is queued, delayed, dead-lettered, held by one ticket, or finished.
@@ -42,16 +82,21 @@ class QueueState(Retrying):
     takers: dict[str, Taker] = {}  # tickets that wait for a job
     ids: dict[Hashable, int] = {}  # ID -> number, for jobs whose ID is not their number
     names: dict[int, Hashable] = {}  # the inverse of ``ids``
-    past: dict[str, None] = {}  # IDs of recently completed jobs
-    past_before: dict[str, None] = {}  # the previous generation of ``past``
+    past: dict[str, int | None] = {}  # ID -> when its job was completed, oldest first; 1.3 stored no times
+    past_before: dict[str, None] = {}  # the older part of ``past``, in a state of 1.3
     wanted: dict[str, Sequence[str]] = {}  # the job IDs of each waiting producer, if it gave any
 
     def __post_init__(self) -> None:
         self.putters, self.takers = OrderedDict(self.putters), OrderedDict(self.takers)
         self.taken = TicketIndex(int, self.taken)
+        self.past = OrderedDict(self.past_before | self.past)
+        self.past_before = {}
+        if self.retired is not None:
+            self.retired = RetiredKeys(self.retired)
 
     def dump(self) -> tuple[Any, ...]:
-        return without_indexes(super().dump())
+        *fields, retired = super().dump()
+        return without_indexes([*fields, retired and retired.buckets])
 
     @property
     def queued(self) -> int:
@@ -83,6 +128,7 @@ class QueueState(Retrying):
             ids, values = self._new(ids, values)
             if not ids:
                 return [0]
+            self._check_room_for_ids()
         if not delay and (self.putters or not self._has_room(len(values))):
             if wait:
                 self.putters[ticket] = values
@@ -92,9 +138,10 @@ class QueueState(Retrying):
         return self._add(values, ids, delay, coord)
 
     def _new(self, ids: Iterable[str], values: Iterable[Any]) -> tuple[list[str], list[Any]]:
+        self._expire_ids()
         found: dict[str, Any] = {}
         for name, value in zip(ids, values, strict=True):
-            if name not in self.ids and name not in self.past and name not in self.past_before:
+            if name not in self.ids and name not in self.past and not self._is_retired(name):
                 found.setdefault(name, value)
         return [*found], [*found.values()]
 
@@ -187,9 +234,13 @@ class QueueState(Retrying):
         if name is not None:
             del self.ids[name]
             if done and isinstance(name, str):
-                self.past[name] = None
-                if len(self.past) >= REMEMBERED:
-                    self.past, self.past_before = {}, self.past
+                self._remember(name)
+
+    def _remember(self, name: str) -> None:
+        self.past[name] = _now_ms()
+        if len(self.past) > REMEMBERED:
+            oldest = next(iter(self.past))
+            self._retire(oldest, self.past.pop(oldest) or _now_ms())
 
     def leave(self, ticket: str, coord: Coordinator, error: str | None = None, *, begun: bool = True) -> None:
         if (number := self.taken.pop(ticket, None)) is not None:
@@ -224,7 +275,8 @@ class QueueState(Retrying):
                 self.last = max(self.last, name)
             elif isinstance(name, str):
                 self.past.pop(name, None)
-                self.past_before.pop(name, None)
+                if self.retired is not None:
+                    self.retired.discard(_hash_id(name))
             self.jobs[number] = job
             self._name(number, name)
             heappush(self.order, number)
@@ -293,7 +345,7 @@ class QueueState(Retrying):
 
     @property
     def is_idle(self) -> bool:
-        return not (self.jobs or self.takers or self.putters or self.past or self.past_before)
+        return not (self.jobs or self.takers or self.putters or self.past or self.retired)
 
     def waits(self, ticket: str) -> bool:
         return ticket in self.takers or ticket in self.putters
@@ -324,4 +376,4 @@ class QueueState(Retrying):
         assert not self.putters or not self._has_room(len(next(iter(self.putters.values())))), "3: nor for room"
         assert self.ids == {name: number for number, name in self.names.items()}, "4: one job for each id"
         assert self.names.keys() <= self.jobs.keys(), "4: which is there"
-        assert not self.ids.keys() & {**self.past, **self.past_before}.keys(), "4: and was not done"
+        assert not self.ids.keys() & self.past.keys(), "4: and was not done"

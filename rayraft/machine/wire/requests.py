@@ -50,6 +50,7 @@ AGREEMENT_RULES = 5  # replicas compare the results of a user's commands before 
 RENAMED_FIELD_RULES = 5  # an upgrade is refused if a stored dataclass may have a renamed field
 REPLY_LIMIT_RULES = 5  # results of commands that no reply can carry are replaced by errors
 KEY_LIFETIME_RULES = 5  # an idempotency key lasts an hour and has a type, and new keys are refused at a bound
+FENCE_RULES = 5  # a fence lasts an hour, and a token is refused if a forgotten fence may have had a newer one
 LATEST_RULES = 5
 RequestKey: TypeAlias = tuple[int, int]  # (session, number)
 

@@ -111,16 +111,6 @@ def test_fenced_call_cannot_invoke_internal_or_undecorated_methods() -> None:
             unwrap_result(refused)
 
 
-def test_fence_table_evicts_the_least_recently_used_entry(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(services, "MAX_FENCES", 2)
-    found = services.Services()
-    for name in ("a", "b", "a", "c"):
-        found.check_fence(name, 5)
-    found.check_fence("b", 1)
-    with pytest.raises(rayraft.StaleFence):
-        found.check_fence("c", 1)
-
-
 def test_change_feed_is_trimmed_to_its_byte_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(change_feed, "MAX_RETAINED_BYTES", 100)
     found = ChangeFeed()

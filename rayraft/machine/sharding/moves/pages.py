@@ -76,7 +76,7 @@ def read_page(
         return page
     if keys := services.idempotency_keys.export(view.slots, now, with_all_slots=with_all_slots):
         page.metadata[_IDEMPOTENCY_KEYS] = keys
-    return page._replace(fences=services.fences, total=tuple(view.tally()))
+    return page._replace(fences=services.fences.tokens(), total=tuple(view.tally()))
 
 
 def _rows_in_memory(view: SlotView) -> dict[str, Any]:
@@ -129,6 +129,6 @@ def store_page(obj: Any, services: Services, page: Page) -> None:
             containers[name].update((decode_key(key), decode_record(data, classes)) for key, data in records.items())
     for name, keys in page.row_keys() if is_key_value(obj) else ():
         add_metadata(obj, name, keys, page.metadata[name])
-    services.merge_fences(page.fences)
+    services.fences.merge(page.fences)
     if _IDEMPOTENCY_KEYS in page.metadata:
         services.idempotency_keys.merge(page.metadata[_IDEMPOTENCY_KEYS], APPLY_CONTEXT.time or 0)
