@@ -71,6 +71,7 @@ if TYPE_CHECKING:
     from rayraft.errors import NoSuchGroup as NoSuchGroup
     from rayraft.errors import NotEnoughMachines as NotEnoughMachines
     from rayraft.errors import Overloaded as Overloaded
+    from rayraft.errors import PartsFailed as PartsFailed
     from rayraft.errors import QueryAborted as QueryAborted
     from rayraft.errors import RayraftError as RayraftError
     from rayraft.errors import ReplayRefused as ReplayRefused
@@ -209,6 +210,7 @@ _MODULE_BY_NAME = {
     "NoSuchGroup": "rayraft.errors",
     "NotEnoughMachines": "rayraft.errors",
     "Overloaded": "rayraft.errors",
+    "PartsFailed": "rayraft.errors",
     "QueryAborted": "rayraft.errors",
     "RayraftError": "rayraft.errors",
     "ReplayRefused": "rayraft.errors",

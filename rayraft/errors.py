@@ -84,6 +84,10 @@ class LockLost(RayraftError):
     """This process lost the lock because its TTL expired or the process was declared dead."""
 
 
+class PartsFailed(RayraftError):
+    """A `Progress` has no work left but parts that keep failing. They are kept for a retry."""
+
+
 class FlowStopped(RayraftError):
     """A workflow run cannot continue: its code does not match its recorded history, or its workers keep crashing."""
 

@@ -15,7 +15,9 @@ from rayraft.client.waiting import LazyCall, WaitGenerator, sync_and_async, wait
 from rayraft.coordination.coordinator_check import check_coordinator
 from rayraft.coordination.payloads import list_failures
 from rayraft.coordination.tasks import Task, TaskSource
-from rayraft.coordination.workflow_scope import is_next_step_recorded
+from rayraft.coordination.workflow_scope import current_recorder, is_next_step_recorded
+from rayraft.errors import PartsFailed
+from rayraft.machine.coordination.ledgers import PATIENCE
 from rayraft.machine.hashing.digest import digest_of
 from rayraft.util.parameters import Duration
 
@@ -83,8 +85,8 @@ class Progress(TaskSource[Part]):
             ttl: Seconds after which a part becomes available again, unless its worker calls `Part.renew`. Use this if
                 workers may hang.
             attempts: The number of failures after which a part taken through this object is dead-lettered (see
-                `failed`), as in `Queue`. Without a limit, the loop ends once the other parts are done and the part has
-                failed 8 times. The part is retried when the application restarts.
+                `failed`), as in `Queue`. Without a limit, the loop raises PartsFailed once the other parts are done and
+                the part has failed 8 times. The part is retried when the application restarts.
         """
         super().__init__(coordinator, name, ttl, attempts)
         # An empty list means that there is no work. An empty tuple is the default, for compatibility.
@@ -130,8 +132,24 @@ class Progress(TaskSource[Part]):
         if self._new is not None:
             yield from self.plan.generator()
 
+    def _next_part(self) -> WaitGenerator[Part | None]:
+        """Return None only if every part is done or dead-lettered. A workflow gets the answer that it has recorded."""
+        while (part := (yield from self._next_task(None))) is None and current_recorder() is None:
+            counts = yield LazyCall(self._coordinator.counts, self._place, self._items)
+            if not counts.get("todo"):
+                break
+            failures = yield from self.failed.generator()
+            if errors := [each.error for each in failures if each.backoff is not None]:
+                raise PartsFailed(
+                    f"the batch job {self.name!r} is unfinished, because {counts['todo']} of its parts failed "
+                    f"{PATIENCE} times or more. Finished parts are kept. Fix the cause, call retry() and run it again. "
+                    "To go on without the failed parts, cancel() them or pass attempts=. failed() lists errors such "
+                    f"as:\n{errors[-1]}"
+                )
+        return part
+
     def _next_for_iteration(self) -> WaitGenerator[Part | None]:
-        part = yield from self._next_task(None)
+        part = yield from self._next_part()
         if part is None:
             failures = yield from list_failures(self._coordinator, self._place, 4)
             if failed_keys := [repr(each[0]) for each in failures.get(self._place, ())]:
@@ -145,8 +163,8 @@ class Progress(TaskSource[Part]):
 
     @sync_and_async
     def take(self) -> WaitGenerator[Part | None]:
-        """Return a part to work on, or None if all parts are done."""
-        return (yield from self._next_task(None))
+        """Return a part to work on, or None if all are done or dead-lettered. Raise PartsFailed as the loop does."""
+        return (yield from self._next_part())
 
     @recorded(query=True, on_success=_mark_planned)
     @sync_and_async

@@ -38,7 +38,10 @@ def work_off(group: Solo, tasks: TaskSource[Any], bad: set[Any], rests: float = 
             except queue.Empty:
                 return begun
         else:
-            task = tasks.take()  # type: ignore[attr-defined]
+            try:
+                task = tasks.take()  # type: ignore[attr-defined]
+            except rayraft.PartsFailed:
+                return begun
             if task is None:
                 return begun
         begun.append(name_of(task))
@@ -172,13 +175,17 @@ def test_keyboard_interrupt_and_requeue_do_not_count_as_job_failures(group: Solo
     assert len(jobs.failed()) == 1
 
 
-def test_progress_loop_ends_even_if_one_item_always_fails(group: Solo, processes: Processes) -> None:
+def test_progress_loop_raises_if_one_item_always_fails(group: Solo, processes: Processes) -> None:
     _, ann = processes.new()
     work = rayraft.Progress(ann, "align", items=["bad", "a", "b"])
     begun = Thread(lambda: work_off(group, work, {"bad"}, rests=60)).result()
     assert sorted(begun) == ["a", "b", *["bad"] * ENOUGH]
     assert begun[:3] == ["bad", "a", "b"]
     assert work.counts() == {"todo": 1, "doing": 0, "done": 2}
+    for finish in work.take, lambda: [*work]:
+        with pytest.raises(rayraft.PartsFailed, match=r"(?s)1 of its parts failed.*bad is cut short"):
+            finish()
+    assert [*rayraft.Progress(ann, "align", items=["a", "b"])] == []
     [failure] = work.failed()
     group.pass_time(failure.backoff)  # type: ignore[arg-type]
     until(lambda: work.failed() == [])
