@@ -320,10 +320,13 @@ class Mailbox:
         if self.is_inherited:
             return
         self._fail(ClientClosed(CLOSED_MESSAGE))
+        # A client whose group is gone raises, which must not keep the exit hook from the other holdings and groups.
         for ticket in [*self._holdings]:
-            self._revoke(ticket)
+            with contextlib.suppress(RayraftError):
+                self._revoke(ticket)
         for ticket in [*self.waiters]:
-            self.abandon_ticket(ticket)
+            with contextlib.suppress(RayraftError):
+                self.abandon_ticket(ticket)
 
     # --- events (any thread) ------------------------------------------------------------------------------------------
 

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 import rayraft
+from rayraft.client.handle import client_of
 from rayraft.coordination.mailbox import Mailbox, release_all_holdings
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed, LockLost, NoSuchGroup, StaleFence, WrongGroup
 from rayraft.machine.keyvalue import KeyValue
@@ -391,6 +392,17 @@ def test_exit_hook_releases_all_locks_and_cancels_waiters(group: Solo, processes
     with pytest.raises(ClientClosed):
         waiting.result()
     until(lambda: not rayraft.Lock(bob, "nightly").locked())
+
+
+def test_exit_hook_goes_on_after_a_client_whose_group_is_gone(processes: Processes) -> None:
+    handles = [processes.new()[1] for _ in range(2)]
+    holdings = [
+        rayraft.Lock(handle, f"{number}{name}").acquire() for number, handle in enumerate(handles) for name in "ab"
+    ]
+    client_of(handles[0]).close(NoSuchGroup("gone"))
+    release_all_holdings()
+    assert all(held is not None and held.lost.is_set() for held in holdings)
+    until(lambda: not rayraft.Lock(processes.new()[1], "1b").locked())
 
 
 def test_holder_learns_which_locks_it_still_holds_after_a_group_restart(
