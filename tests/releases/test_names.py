@@ -136,18 +136,7 @@ IN_DURABLE_STATES = {
 # Names that processes of two versions exchange during an upgrade: of actors, tasks, records and handles. And those that
 # the stored text of `KeyValue` imports, or that are stored without being in a sample.
 BETWEEN_VERSIONS = {
-    "rayraft.ray.durable.declaration": ["Declaration"],
-    "rayraft.ray.durable.decorator": ["call_next_hook", "class_to_instantiate", "durable", "on_subclass", "save"],
-    "rayraft.ray.durable.methods": [
-        "begin_call",
-        "inside_call",
-        "run",
-        "run_async",
-        "run_async_generator",
-        "run_generator",
-        "start_keeping",
-    ],
-    "rayraft.ray.durable.script_classes": ["ScriptClasses"],
+    "rayraft.ray.durable.decorator": ["durable", "save"],
     "rayraft.archive.restoring": ["RestorePoint"],
     "rayraft.archive.source": ["ArchiveStatus"],
     "rayraft.client.leader": ["View"],

@@ -26,7 +26,7 @@ keepers: dict[int, Keeper] = {}  # by the `id` of the actor, which the keeper ke
 
 
 class Construction(NamedTuple):
-    arguments: origin.Arguments | None
+    arguments: origin.Arguments
     threads: EarlyThreads
 
 
@@ -40,9 +40,9 @@ def constructing(
         yield Construction(arguments, threads)
 
 
-def start(actor: Any, is_actor: bool, script_classes: ScriptClasses, construction: Construction | None) -> None:
+def start(actor: Any, is_actor: bool, script_classes: ScriptClasses, construction: Construction) -> None:
     """Check the actor, restore its stored state, and take that over with the first save."""
-    _Start(actor, is_actor, script_classes, construction or Construction(None, EarlyThreads(actor))).run()
+    _Start(actor, is_actor, script_classes, construction).run()
 
 
 class _Start:
@@ -92,8 +92,10 @@ class _Start:
         if recorded is not None and not stored.is_same_actor:
             origin.check_class(recorded, self._actor, store)
         values = self._unpickle(store, stored)
-        if self._initial is not None:
-            self._check_threads(self._initial, stored.is_same_actor)
+        # Ray never restarts an actor whose constructor has raised. To callers, what a thread has changed so far in a
+        # restart is lost with the crash, since no call has seen it.
+        if self._initial is not None and not stored.is_same_actor:
+            self._check_threads(self._initial)
         if not stored.is_same_actor or origin.ORIGIN_KEY not in stored.keys:
             record = self._checked_origin(store, recorded, values)
             saver.stage_keys({origin.ORIGIN_KEY: msgspec.json.encode(record)})
@@ -111,18 +113,15 @@ class _Start:
                 f"instead, run: {store.delete_command}"
             ) from error
 
-    def _check_threads(self, initial: origin.Digests, is_restart: bool) -> None:
+    def _check_threads(self, initial: origin.Digests) -> None:
         """A first start is refused too, so that the mistake shows before there is a state."""
         changed = [f"self.{name}" for name, digest in self._digests().items() if digest != initial.get(name)]
         if not changed:
             return
-        message = (
+        raise BadConfiguration(
             f"a thread that {type(self._actor).__name__}.__init__ has started changed {', '.join(changed)} before the "
             f"stored state was loaded, which replaces such a change. {early_threads.REMEDY}, or name its lock in lock="
         )
-        if not is_restart:
-            raise BadConfiguration(message)
-        log.warning(message)  # Ray would never restart the actor again, and no caller has seen the change
 
     def _checked_origin(
         self, store: ActorStore, recorded: origin.Origin | None, values: Mapping[str, Any]
@@ -130,7 +129,7 @@ class _Start:
         """Return the record to store. Refuse arguments that the stored state would override."""
         initial = self._initial or self._digests()
         record = origin.new_origin(self._actor, self._arguments, initial)
-        if recorded is None or self._arguments is None:
+        if recorded is None:
             return record
         overridden = origin.overridden_arguments(recorded, self._arguments, initial, values)
         if not overridden:

@@ -129,10 +129,7 @@ def inside_call() -> Iterator[None]:
         is_inside.reset(token)
 
 
-def start_keeping(
-    actor: Any, is_actor: bool, script_classes: ScriptClasses, construction: Construction | None = None
-) -> None:
-    """A wrapper that 1.3.0 has stored passes no ``construction``."""
+def start_keeping(actor: Any, is_actor: bool, script_classes: ScriptClasses, construction: Construction) -> None:
     loading.start(actor, is_actor, script_classes, construction)
     loading.keepers[id(actor)].start_background_saves()
 
@@ -150,7 +147,7 @@ def is_remote_call(name: str) -> bool:
     return _is_in_graph.get() or hosting.running_method() == name
 
 
-def begin_call(actor: Any, is_query: bool, method: Method | None = None) -> Call | None:
+def begin_call(actor: Any, is_query: bool, method: Method) -> Call | None:
     """Return the remote call that is starting, or None if the actor's own code has called the method."""
     keeper = loading.keepers.get(id(actor))
     if keeper is None or is_inside.get():
@@ -160,8 +157,6 @@ def begin_call(actor: Any, is_query: bool, method: Method | None = None) -> Call
     task = hosting.running_task()
     if task is None:
         return None
-    if method is None:  # in a wrapper that 1.3.0 has stored
-        method = getattr(type(actor), hosting.running_method(), None)
     return keeper.begin(task, is_query, method)
 
 

@@ -61,9 +61,9 @@ def stored_origin(keys: Mapping[str, bytes], owner: Owner | None) -> Origin | No
     return Origin([f"{MAIN_MODULE}.{name}"]) if name else None
 
 
-def new_origin(actor: Any, arguments: Arguments | None, initial: Digests) -> Origin:
+def new_origin(actor: Any, arguments: Arguments, initial: Digests) -> Origin:
     classes = [*dict.fromkeys(f"{cls.__module__}.{cls.__name__}" for cls in _own_classes(type(actor)))]
-    pickled = b"" if arguments is None else pickle.dumps(tuple(arguments.given), PICKLE_PROTOCOL)
+    pickled = pickle.dumps(tuple(arguments.given), PICKLE_PROTOCOL)
     return Origin(classes, pickled, initial)
 
 

@@ -13,7 +13,7 @@ import ray
 from ray._raylet import raise_sys_exit_with_custom_error_message
 
 import rayraft
-from rayraft.ray.durable import hosting, methods, outcomes, stager, turns
+from rayraft.ray.durable import decorator, hosting, methods, outcomes, stager, turns
 from rayraft.ray.durable.methods import keeper_of
 from tests.ray.durable.support import ProcessEnded
 from tests.support import until
@@ -318,7 +318,9 @@ def test_the_shutdown_hook_is_saved_unless_a_signal_has_cut_a_call_short(fake, o
 def test_the_names_in_stored_wrappers_exist():
     """Ray restarts a detached actor with the wrappers that an earlier version has stored."""
     names = {"begin_class_call", "is_remote_call", "run_in_graph", "stop_keeping", "ClassMethodWrapper"}
+    names |= {"begin_call", "inside_call", "run", "run_async", "run_async_generator", "run_generator", "start_keeping"}
     assert names <= vars(methods).keys()
+    assert {"call_next_hook", "class_to_instantiate", "on_subclass"} <= vars(decorator).keys()
 
 
 # --- locks and threads ------------------------------------------------------------------------------------------------

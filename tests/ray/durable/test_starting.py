@@ -157,7 +157,9 @@ def test_a_thread_that_holds_a_saved_object_is_refused(fake):
     done.set()
 
 
-def test_a_change_during_the_start_by_a_thread_that_was_not_held_is_refused(fake, monkeypatch):
+@pytest.mark.parametrize("is_restart", [False, True])
+def test_a_change_by_a_thread_that_was_not_held_stops_only_a_new_actor(fake, monkeypatch, is_restart):
+    monkeypatch.setattr(early_threads, "GRACE_SECONDS", HANG_TIMEOUT)
     actors = []
     is_loading = threading.Event()
 
@@ -170,6 +172,12 @@ def test_a_change_during_the_start_by_a_thread_that_was_not_held_is_refused(fake
         actors[0].join()
         return fake.sandbox.connect(name)
 
+    if is_restart:
+        fake.call(fake.start(with_thread(lambda self: threading.Thread(target=lambda: self.items.append(0)))).join)
     monkeypatch.setattr(hosting, "connect_to_store", connect)
-    with pytest.raises(rayraft.BadConfiguration, match=r"changed self\.items before"):
-        fake.start(with_thread(lambda self: actors.append(self) or threading.Thread(target=change)))
+    cls = with_thread(lambda self: actors.append(self) or threading.Thread(target=change))
+    if is_restart:
+        assert fake.start(cls).items == [0]
+    else:
+        with pytest.raises(rayraft.BadConfiguration, match=r"changed self\.items before"):
+            fake.start(cls)
