@@ -134,8 +134,7 @@ def recorded(
             args, kwargs = tuple(map(_consumed, args)), {name: _consumed(each) for name, each in kwargs.items()}
             name, bound = f"{self._place}.{method.__name__}", functools.partial(operation, self)
             update = functools.partial(on_success, self, *args, **kwargs)
-            # A request that waits in line ends with its process, so repeating its reply would leave the caller waiting.
-            target = None if query or may_wait(self) else self._coordinator
+            target = None if query else self._coordinator
             return ObjectCall(name, bound, args, kwargs, query, may_wait(self), update, target)
 
         if is_generator:

@@ -33,13 +33,13 @@ def check_deletion(
 def warn_of_lost_jobs(name: str, status: Mapping[str, Any], history: Mapping[str, Step], start: int = 0) -> None:
     """Warn if the entries from ``start`` on may have the only copy of a job from `Queue.get`.
 
-    The coordinator has no copy of another coordinator's job, or of one that was removed before its upgrade from 1.3.
+    The coordinator has no copy of a job that was removed before its upgrade from 1.3.
     """
     finished = {key for key in history if (end := history.get(HOLDING + key)) and end[3] == FINISHED}
     calls = {step[0] for key, step in [*history.items()][start:] if key in finished and step[0].startswith(REMOVAL)}
     if calls and len(finished) > status.get("returnable_jobs", 0):
         log.warning(
-            "the run %r has removed jobs with %s. Those from another coordinator, or from before this one's upgrade, "
+            "the run %r has removed jobs with %s. Those from before its coordinator's upgrade from 1.3 "
             "are not returned: put them again if they are still needed",
             name,
             ", ".join(sorted(calls)),

@@ -76,6 +76,7 @@ from rayraft.workflows.engine.execution import RunExecution
 from rayraft.workflows.engine.results import StepResult
 from rayraft.workflows.engine.runtime import backend_for, workflow_runtime
 from rayraft.workflows.engine.worker import ContinueAsNew, acquire_run, execute_run
+from rayraft.workflows.foreign_jobs import forward_jobs
 from rayraft.workflows.outcomes import Outcome, check_size, remove_files, spilled_files, with_remote_traceback
 from rayraft.workflows.paused_runs import resume_paused
 from rayraft.workflows.run_calls import RunCalls
@@ -602,6 +603,7 @@ class Flow(Primitive):
 
     def _cancel(self, *, cleanup: bool) -> WaitGenerator[bool]:
         cancelled = yield from RunCalls(self._coordinator).cancel(self.name, cleanup)
+        yield from forward_jobs(self._coordinator)
         yield from self._restore_workers()
         return cancelled
 
@@ -629,6 +631,7 @@ class Flow(Primitive):
             is_paused = "paused" in (yield from self._status())
             resumed = is_paused and (yield from resume_paused(group, self.name, exact=True))
             retried = resumed or (yield LazyCall(group.retry, RUNS, [self.name]))
+        yield from forward_jobs(group)
         yield from self._restore_workers()
         return bool(retried)
 
@@ -674,6 +677,7 @@ class Flow(Primitive):
         status = yield from self._status()
         discards = check_deletion(self._coordinator, self.name, status, history, discards_messages=discards_messages)
         response = yield from RunCalls(self._coordinator).delete(self.name, caller, discards)
+        yield from forward_jobs(self._coordinator)
         if response is True:
             report_deletion(self.name, status, history, keeps_messages=not discards_messages)
         if isinstance(response, str):

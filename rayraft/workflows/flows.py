@@ -18,6 +18,7 @@ from rayraft.workflows.deletion import check_deletion, report_deletion
 from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, Branch, current_run_name
 from rayraft.workflows.engine.runtime import backend_for
 from rayraft.workflows.flow import Flow
+from rayraft.workflows.foreign_jobs import forward_jobs
 from rayraft.workflows.outcomes import remove_files, spilled_files
 from rayraft.workflows.paused_runs import resume_paused
 from rayraft.workflows.run_calls import RunCalls
@@ -134,6 +135,7 @@ class Flows:
                     deleted += (forgotten := self._forget(statuses, each, discard_messages))
                     kept += len(statuses) - forgotten
             count, is_final = count + deleted, not (deleted and kept and {*states} != {DONE})
+        wait(forward_jobs(group))
         return count
 
     def _forget(self, statuses: dict[str, dict[str, Any]], state: str, discards_messages: bool) -> int:

@@ -18,6 +18,7 @@ from rayraft.machine.code.classes import pack_class, read_attached_sources, unpa
 from rayraft.machine.code.modules import uninstall_overlay, unpack_sources
 from rayraft.machine.objects import UPGRADE_COMMAND
 from rayraft.ray.startup.initial_class import founding_machine, make_initial_machine
+from rayraft.workflows.foreign_jobs import OPTIONAL_METHODS
 from tests.machine.support import ask, run
 from tests.releases.support import Disk, Sample, StoredGroup, plant, samples
 from tests.releases.test_data import further_command
@@ -79,9 +80,10 @@ def test_stored_class_is_upgraded_with_all_its_data(sample: Sample, tmp_path: Pa
 
 
 def test_client_accepts_exactly_the_stored_coordinators_that_have_all_its_methods() -> None:
+    required = marked_methods(rayraft.Coordinator).keys() - OPTIONAL_METHODS.keys()
     for each in BUILT_IN:
         methods = each.values[0].found["methods"]
-        assert (REQUIRED_COMMAND in methods) == (methods.keys() >= marked_methods(rayraft.Coordinator).keys()), each.id
+        assert (REQUIRED_COMMAND in methods) == (methods.keys() >= required), each.id
 
 
 @pytest.mark.parametrize(

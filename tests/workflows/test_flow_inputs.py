@@ -12,9 +12,12 @@ import pytest
 import rayraft
 from rayraft import Flow, Flows, Queue, receive
 from rayraft.client.handle import Handle
-from rayraft.errors import BadCall, WrongVersion
+from rayraft.errors import BadCall, CommandTimeout, WrongVersion
+from rayraft.machine.coordination.runs import RUNS
 from rayraft.machine.coordination.workflows import Workflows
 from rayraft.testing import Sandbox
+from rayraft.workflows import foreign_jobs
+from tests.support import until
 from tests.workflows.support import anew, do, kept, log  # noqa: F401
 
 
@@ -124,6 +127,55 @@ def test_rewind_does_not_duplicate_the_messages_within_a_family(sandbox: Sandbox
     assert [status["unread_messages"] for _, status in Flows(coord).list()] == [0, 0]
 
 
+@pytest.mark.parametrize("step", [1, 2, 3])
+def test_rewind_does_not_duplicate_a_message_to_the_run_itself(sandbox: Sandbox, coord: Handle, step: int) -> None:
+    def main(is_first: bool) -> Any:
+        Flow(coord, "r").send(is_first)
+        if is_first:
+            rayraft.continue_as_new(False)
+        messages = [receive(), receive()]
+        fail_once()
+        return messages
+
+    run = Flow(coord, "r", main, True).start()
+    sandbox.advance(5)
+    assert run.retry(step=step)
+    assert (run.result(), run.status()["unread_messages"]) == ([True, False], 0)
+
+
+def test_rewind_keeps_the_message_of_a_sibling_that_does_not_start_over(sandbox: Sandbox, coord: Handle) -> None:
+    def sibling() -> None:
+        rayraft.sleep(10)
+        Flow(coord, "reader").send("once")
+
+    def parent() -> Any:
+        Flow(coord, "sibling", sibling).start()
+        return Flow(coord, "reader", lambda: (receive(), fail_once())[0]).start().result()
+
+    run = Flow(coord, "parent", parent).start()
+    sandbox.advance(60)
+    assert run.retry(step=2)
+    sandbox.advance(60)
+    assert run.status()["state"] == "done"
+    assert run.result() == "once"
+
+
+@pytest.mark.parametrize("sender_first", [False, True])
+def test_message_within_a_family_stays_until_its_sender_is_deleted(
+    sandbox: Sandbox, coord: Handle, sender_first: bool
+) -> None:
+    def parent() -> None:
+        Flow(coord, "child", rayraft.sleep, 10).start().send("unread")
+
+    sender, receiver = Flow(coord, "parent", parent).start(), Flow(coord, "child")
+    sandbox.advance(60)
+    first, second = (sender, receiver) if sender_first else (receiver, sender)
+    assert first.forget()
+    assert receiver.status()["messages"] == ["unread"]
+    assert second.forget()
+    assert receiver.status() == {"state": "not begun"}
+
+
 def test_schedule_refuses_messages(coord: Handle) -> None:
     rayraft.Schedule(coord, "report", "@daily", print).start()
     schedule = Flow(coord, "schedule:report")
@@ -165,6 +217,11 @@ def test_message_of_a_task_that_was_never_checked_stays_unread(
     assert (run.status()["state"], run.status().get("messages")) == ("done", None if check else ["hello"])
 
 
+@pytest.fixture(params=["own", "other"])
+def jobs(request: pytest.FixtureRequest, sandbox: Sandbox, coord: Handle) -> Queue:
+    return Queue(coord if request.param == "own" else sandbox.start(rayraft.Coordinator, name="other"), "q")
+
+
 def consumes(jobs: Queue) -> list[Any]:
     with jobs.take() as job:
         values = [job.value]
@@ -177,15 +234,17 @@ def consumes(jobs: Queue) -> list[Any]:
 def consumer(sandbox: Sandbox, jobs: Queue, coord: Handle) -> Flow:
     """Start a run that gets a, b and c. Each is the only job, so they and the queued d all have the number 1."""
     run = Flow(coord, "r", consumes, jobs).start()
-    for value in "abcd":
+    for value in "abc":
         jobs.put(value)
-        sandbox.advance(5)
+        until(lambda: not jobs.qsize() and not jobs.taken())
+    jobs.put("d")
+    sandbox.advance(5)
     return run
 
 
 @pytest.mark.parametrize("how", ["cancel", "terminate", "forget"])
-def test_jobs_from_get_return_to_the_front_once(sandbox: Sandbox, coord: Handle, how: str) -> None:
-    run = consumer(sandbox, jobs := Queue(coord, "q"), coord)
+def test_jobs_from_get_return_to_the_front_once(sandbox: Sandbox, coord: Handle, jobs: Queue, how: str) -> None:
+    run = consumer(sandbox, jobs, coord)
     if how == "forget":  # which an executing run refuses
         run.send("go")
         sandbox.advance(5)
@@ -197,8 +256,8 @@ def test_jobs_from_get_return_to_the_front_once(sandbox: Sandbox, coord: Handle,
 
 
 @pytest.mark.parametrize("how", ["retry", "rewind", "cancel", "cancel and rewind"])
-def test_resumed_run_has_each_job_once(sandbox: Sandbox, coord: Handle, how: str) -> None:
-    run = consumer(sandbox, jobs := Queue(coord, "q"), coord)
+def test_resumed_run_has_each_job_once(sandbox: Sandbox, coord: Handle, jobs: Queue, how: str) -> None:
+    run = consumer(sandbox, jobs, coord)
     run.send("go")
     sandbox.advance(5)
     if "cancel" in how:
@@ -210,8 +269,8 @@ def test_resumed_run_has_each_job_once(sandbox: Sandbox, coord: Handle, how: str
     assert contents(jobs) == ["d"]
 
 
-def test_retry_stops_if_another_worker_has_got_the_returned_job(sandbox: Sandbox, coord: Handle) -> None:
-    run = consumer(sandbox, jobs := Queue(coord, "q"), coord)
+def test_retry_stops_if_another_worker_has_got_the_returned_job(sandbox: Sandbox, coord: Handle, jobs: Queue) -> None:
+    run = consumer(sandbox, jobs, coord)
     run.terminate()
     assert jobs.get() == "b"
     run.retry()
@@ -230,12 +289,40 @@ def test_returned_job_keeps_its_id(sandbox: Sandbox, coord: Handle) -> None:
         assert (job.id, job.value, job.attempt) == ("first", {"order": {1}}, 2)
 
 
-def test_job_of_another_coordinator_is_reported(
-    sandbox: Sandbox, coord: Handle, caplog: pytest.LogCaptureFixture
-) -> None:
-    (jobs := Queue(sandbox.start(rayraft.Coordinator, name="other"), "q")).put("a")
-    run = Flow(coord, "r", lambda: (jobs.get(), fail_once()))
+def failed_with_a_foreign_job(sandbox: Sandbox, coord: Handle) -> tuple[Flow, Queue]:
+    (jobs := Queue(sandbox.start(rayraft.Coordinator, name="other"), "q")).put({"order": {1}}, id="first")
+    run = Flow(coord, "r", lambda: (jobs.get().clear(), fail_once()))
     with pytest.raises(ValueError, match="broken"):
         run.result()
+    return run, jobs
+
+
+@pytest.mark.parametrize("is_applied", [False, True])
+def test_job_of_another_coordinator_is_kept_until_it_is_requeued(
+    sandbox: Sandbox, coord: Handle, monkeypatch: pytest.MonkeyPatch, is_applied: bool
+) -> None:
+    run, jobs = failed_with_a_foreign_job(sandbox, coord)
+    requeue = foreign_jobs._requeue
+
+    def timing_out(*copy: Any) -> Any:
+        if is_applied:
+            yield from requeue(*copy)
+        raise CommandTimeout("no reply", outcome_known=False)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(foreign_jobs, "_requeue", timing_out)
+        assert run.forget()
+    assert (coord.look(RUNS)["outgoing_jobs"], jobs.qsize()) == (1, is_applied)
+    assert not Flows(coord).forget()
+    assert (coord.look(RUNS), jobs.qsize()) == (None, 1)
+    with jobs.take() as job:
+        assert (job.id, job.value, job.attempt) == ("first", {"order": {1}}, 2)
+
+
+def test_job_that_a_coordinator_of_1_3_has_not_kept_is_reported(
+    sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.delattr(rayraft.Coordinator, "outgoing_job")
+    run, _ = failed_with_a_foreign_job(sandbox, sandbox.start(rayraft.Coordinator, name="old"))
     assert run.forget()
     assert "has removed jobs with get('queue/q')" in caplog.text

@@ -728,6 +728,29 @@ class Coordinator(HandleMembers):
         """Like `release_in_run`. A group that has this command also records where the workflow has released it."""
         return self.release_in_run(ticket, *release)
 
+    @query
+    def outgoing_job(self, destination: str, skipped: Sequence[str]) -> list[Any] | None:
+        """Return the ID, destination and data of the newest job that a run gives back to another coordinator.
+
+        Only that ``destination`` counts, unless it is empty, and none of the ``skipped`` ones.
+        """
+        flows = self._places.get(RUNS)
+        for copy_id, (name, data) in reversed(flows.outgoing.items()) if isinstance(flows, Workflows) else ():
+            if destination in ("", name) and name not in skipped:
+                return [copy_id, name, data]
+        return None
+
+    @command
+    def delete_outgoing_job(self, copy_id: str) -> None:
+        """Delete the copy of a job that its own coordinator has requeued."""
+        self._settled(self._flows().outgoing.pop(copy_id, None))
+
+    @command
+    def restore_job(self, name: str, job_id: Hashable, value: Any, attempt: int) -> None:
+        """Put a job that another coordinator's run gives back at the front of its queue."""
+        self._place(name, QueueState).restore([(job_id, (value, attempt))], self)
+        self._settle(name)
+
     @command
     def retake(self, name: str, ticket: str, method: str, job: Sequence[Any], args: Sequence[Any]) -> Any:
         """Call `take` or `work` for the job whose ID is ``job[0]``. Return False if that job is not available."""
@@ -767,7 +790,7 @@ class Coordinator(HandleMembers):
         """Send a message and record it in the sender's history, atomically. Return None if it is undeliverable."""
         flows = self._flows()
         if ticket in flows.taken and key not in flows.runs[flows.taken[ticket]].steps:
-            if not flows.send_from(flows.taken[ticket], run, message, self):
+            if not flows.send_from(flows.taken[ticket], key, run, message, self):
                 return self._settled(None)
             flows.record(ticket, key, call, mark, True, data)
         return self._settled(ticket in flows.taken)

@@ -408,7 +408,7 @@ class Scheduling(Pooling, dict=True):
         if well:
             self.failures.pop(name, None)
             run.mail, run.again = run.unread_mail(again[0]), ((), True)
-            run.consume_inputs()
+            run.consume_inputs(name)
             run.steps, run.internal, run.size, run.attempts = {}, 0, 0, {}
             run.code, run.former, run.modules = b"", b"", ()
             self._assign(name, SHARED_POOL)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from rayraft.machine.api.context import emit, now
 from rayraft.machine.coordination.places import process_of
-from rayraft.machine.coordination.queues import Job, QueueState
+from rayraft.machine.coordination.queues import QueueState
 
 if TYPE_CHECKING:
     from rayraft.machine.coordination.coordinator import Coordinator
@@ -75,10 +75,10 @@ def reenters_lock(steps: dict[str, Step], dropped: Collection[str]) -> bool:
 class KeptJob(NamedTuple):
     """A job that an unfinished run has removed from its queue. The run keeps it, so that it can give it back."""
 
-    place: str
+    place: str  # empty for a job of another coordinator
     is_acknowledged: bool  # whether the workflow has reported it as done, which `Queue.get` does not
-    id: Hashable
-    job: Job
+    id: Hashable  # without a place, this and ``job`` are a key and value for `Workflows.outgoing`
+    job: Any
 
 
 class RunTickets:
@@ -123,19 +123,29 @@ class RunTickets:
         return response
 
     def release(self, key: str, end: bytes, command: str, args: Sequence[Any], where: str = "") -> bytes:
-        """End a request with ``command``, and return the data of its end record. Its call ends with ``where``."""
+        """End a request with ``command``, and return the data of its end record. Its call ends with ``where``.
+
+        For ``finish``, ``args`` is empty, or the copy of another coordinator's job.
+        """
         self._run.requests.pop(key, None)
         if command == "finish":
-            self._keep_job(key)
+            self._keep_job(key, args)
+            args = ()
         getattr(self._coord, command)(run_ticket(self._name, key), *args)
         return self._record_end(key, LOST if end != WITHDRAWN and self._is_lost(key) else end, where)
 
-    def _keep_job(self, key: str) -> None:
+    def _keep_job(self, key: str, foreign_copy: Sequence[Any]) -> None:
+        if key not in self._run.steps:
+            return
+        is_acknowledged = not self._run.steps[key][0].startswith(REMOVAL)
+        if foreign_copy:
+            copy_id, destination, data = foreign_copy
+            self._run.jobs[key] = tuple(KeptJob("", is_acknowledged, copy_id, (destination, data)))
+            return
         ticket = run_ticket(self._name, key)
         place = self._coord._where(ticket)
         queue = self._coord._places.get(place)
-        if isinstance(queue, QueueState) and ticket in queue.taken and key in self._run.steps:
-            is_acknowledged = not self._run.steps[key][0].startswith(REMOVAL)
+        if isinstance(queue, QueueState) and ticket in queue.taken:
             self._run.jobs[key] = tuple(KeptJob(place, is_acknowledged, *queue.copy_of(ticket)))
             self._run.returned.pop(key, None)
 
@@ -153,11 +163,12 @@ class RunTickets:
 
     def _return_jobs(self, keys: Sequence[str], acknowledged: bool) -> dict[str, Hashable]:
         """Let go of these jobs. Return the IDs of those that are requeued, by key."""
-        by_queue: dict[str, dict[str, tuple[Hashable, Job]]] = {}
+        by_queue: dict[str, dict[str, tuple[Hashable, Any]]] = {}
         for key in keys:
             kept = KeptJob(*self._run.jobs.pop(key))
             if acknowledged or not kept.is_acknowledged:
                 by_queue.setdefault(kept.place, {})[key] = kept.id, kept.job
+        self._flows.outgoing.update(by_queue.pop("", {}).values())
         ids: dict[str, Hashable] = {}
         for place, copies in by_queue.items():
             restored = self._coord._place(place, QueueState).restore([*copies.values()], self._coord)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from bisect import bisect_left
 from collections import Counter, deque
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from datetime import datetime, timezone
 from itertools import islice
 from typing import Any, Final, TypeAlias
@@ -17,6 +17,8 @@ from rayraft.machine.coordination.holdings import reopen_holdings
 
 # (call description, call hash, whether it succeeded, result or error, completion time)
 Step: TypeAlias = tuple[str, bytes, bool, bytes, float]
+# (message hash, sending run, history key of the call or "" once the sender has finished that history)
+SentMessage: TypeAlias = tuple[bytes, str, str]
 WORKING, WAITING, LEFT, RESTING = "working", "waiting", "left", "resting"
 DONE, FAILED, CANCELLED = "done", "failed", "cancelled"
 NOT_BEGUN: Final = "not begun"  # shown for a name without a run
@@ -97,7 +99,8 @@ class Run(Struct):
     requests: dict[str, str] = {}  # the locks and queues that it waits for, by history key
     jobs: dict[str, Sequence[Any]] = {}  # the fields of each `KeptJob`, by the history key of its request
     returned: dict[str, Any] = {}  # the IDs under which its cancellation has requeued jobs, by the same key
-    senders: list[tuple[bytes, str]] = []  # the hash and sender of each message from a run of its own family
+    senders: list[SentMessage] = []  # the messages from the runs of its own family, including itself
+    mailed: dict[str, None] = {}  # the deleted runs whose mailboxes may have its messages
 
     def can_execute(self, ticket: str) -> bool:
         """Return whether a worker knows the run's replay rules. An older one would repeat recorded calls."""
@@ -133,15 +136,15 @@ class Run(Struct):
         read = self.received_messages() - {*unchecked} if fetched else set()
         return [*(message for key, message in fetched.items() if key not in read), *self.mail]
 
-    def note_sender(self, message: bytes, sender: str) -> None:
-        self.senders.append((_message_hash(message), sender))
+    def note_sender(self, message: bytes, sender: str, key: str) -> None:
+        self.senders.append((_message_hash(message), sender, key))
 
-    def withdraw_messages(self, senders: Collection[str]) -> None:
-        """Remove the queued messages of these relatives, which start over and will send them again."""
-        withdrawn = Counter(digest for digest, sender in self.senders if sender in senders)
+    def withdraw_messages(self, is_resent: Callable[[str, str], bool]) -> None:
+        """Remove the queued messages that a relative will send again, as judged by its name and the call's key."""
+        withdrawn = Counter(digest for digest, sender, key in self.senders if is_resent(sender, key))
         if not withdrawn:
             return
-        self.senders = [each for each in self.senders if each[1] not in senders]
+        self.senders = [each for each in self.senders if not is_resent(*each[1:])]
         queued, self.mail = self.mail, []
         for message in queued:
             if withdrawn[digest := _message_hash(message)]:
@@ -149,12 +152,16 @@ class Run(Struct):
             else:
                 self.mail.append(message)
 
-    def consume_inputs(self) -> None:
+    def consume_inputs(self, name: str) -> None:
         """Let go of the jobs and read messages of a function that has returned or called ``continue_as_new``."""
         self.jobs, self.returned = {}, {}
         if self.senders:
             queued = {*map(_message_hash, self.mail)}
-            self.senders = [each for each in self.senders if each[0] in queued]
+            self.senders = [
+                (digest, sender, "" if sender == name else key)  # the next history uses the same keys
+                for digest, sender, key in self.senders
+                if digest in queued
+            ]
 
     def keep_steps(self, steps: dict[str, Step]) -> None:
         """Replace the run's history. Dropped steps, and those of an ended run, count attempts anew."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from heapq import heappop, heappush
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -14,7 +14,7 @@ from msgspec.structs import astuple
 from rayraft.machine.api.context import now
 from rayraft.machine.coordination.cron import DOWNTIME, Cron, Timetable, tick_name
 from rayraft.machine.coordination.flows import DRIFT, FAR
-from rayraft.machine.coordination.runs import ARGUMENTS, CANCELLED, Run
+from rayraft.machine.coordination.runs import ARGUMENTS, CANCELLED, Run, SentMessage
 from rayraft.machine.coordination.workflows import Submission, Workflows
 
 if TYPE_CHECKING:
@@ -72,7 +72,10 @@ class Schedules(Workflows, kw_only=True):
     clock_offset: float = 0.0  # the workers' wall-clock time minus log time
     reported_offset: float = 0.0  # the same, according to the last report alone
     has_new_expressions: bool = False  # whether the next report must revisit all schedules, as after the first
-    mailboxes: dict[str, list[bytes]] = {}  # belongs to `Workflows`, but a new field must come last
+    # These belong to `Workflows`, but a new field must come last.
+    mailboxes: dict[str, list[bytes]] = {}
+    mailbox_senders: dict[str, list[SentMessage]] = {}
+    outgoing: dict[Hashable, tuple[str, bytes]] = {}
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -119,7 +122,7 @@ class Schedules(Workflows, kw_only=True):
         if old is not None:
             self.drop(name, coord)
             self.forget(name, None, coord)
-        self.mailboxes.pop(name, None)  # only a worker-driven schedule had messages, which announced updates
+        self._take_mailbox(name)  # only a worker-driven schedule had messages, which announced updates
         self.runs[name] = Run(code=code, kept=True, since=now(), doing=pause)
         self.has_new_expressions |= not self.schedules
         self.schedules[name] = schedule

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import logging
 from collections import OrderedDict
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Hashable, Sequence
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -34,6 +34,7 @@ from rayraft.machine.coordination.runs import (
     TIMED_OUT,
     UNSIGNED,
     Run,
+    SentMessage,
     known_generation,
 )
 
@@ -69,14 +70,18 @@ class Workflows(Parenting, kw_only=True):
     4. Waiting for a run changes neither its code nor its state.
     5. Deleting history never deletes an input: messages return to the mailbox, and jobs to their queues.
     6. The mailbox of a deleted run waits in ``mailboxes`` for the next run of that name.
+    7. A message within a family is withdrawn only if its sender starts over, and so will send it again.
     """
 
     modules: dict[str, bytes] = {}  # module sources by hash, shared by the runs that need them
     retention: float | None = None
     finished: dict[str, float] = {}
     retention_timer: int = 0
-    if TYPE_CHECKING:  # `Schedules` stores it
+    if TYPE_CHECKING:  # `Schedules` stores these
         mailboxes: dict[str, list[bytes]] = {}
+        mailbox_senders: dict[str, list[SentMessage]] = {}  # the `Run.senders` of each
+        # The jobs that a client has yet to requeue on other coordinators: the name of each one's, and its copy.
+        outgoing: dict[Hashable, tuple[str, bytes]] = {}
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -139,7 +144,7 @@ class Workflows(Parenting, kw_only=True):
             self._add_modules(name, submission)
         if is_new:
             run.parent, run.timeout = "" if submission.detached else submitter, submission.timeout
-            run.mail = self.mailboxes.pop(name, [])
+            run.mail, run.senders = self._take_mailbox(name)
             self._start_timer(name, delay, coord)
         if is_cancelled:
             self.cancel(name, True, coord, BY_PARENT)
@@ -313,7 +318,7 @@ class Workflows(Parenting, kw_only=True):
         RunTickets(self, name, coord).release_all()
         gone = {*read}
         run.return_messages([message for key, message in run.fetched_messages().items() if key not in gone])
-        run.consume_inputs()
+        run.consume_inputs(name)
         run.replies = {}
         run.keep_steps({ARGUMENTS: ("continue_as_new()", b"", True, arguments, now())})
         self._release_children(name, coord)
@@ -517,7 +522,9 @@ class Workflows(Parenting, kw_only=True):
                 self.delete(each, coord, discards_messages)
         unwanted = run.received_messages(entries) if discards_messages else set()
         self._truncate(name, entries, coord, unwanted)
-        run.withdraw_messages({each for each in later if each not in self.runs})
+        deleted = {each for each in later if each not in self.runs}
+        run.withdraw_messages(lambda sender, _: sender in deleted)
+        self._withdraw_from_mailboxes(later, name)
         self._try_again(name, coord, told=True)
         return True
 
@@ -526,12 +533,12 @@ class Workflows(Parenting, kw_only=True):
         is_over = self.is_in(name, [CANCELLED]) and not self.runs[name].cancellations()
         return not is_over and super().send(name, message, coord)
 
-    def send_from(self, sender: str, name: str, message: bytes, coord: Coordinator) -> bool:
-        """Like `send`. A message within a family is no input from outside, because a new start sends it again."""
+    def send_from(self, sender: str, key: str, name: str, message: bytes, coord: Coordinator) -> bool:
+        """Like `send`, for the call with this history key. Within a family, note who would send it again."""
         if not self.send(name, message, coord):
             return False
         if not self._lineage(sender).isdisjoint(self._lineage(name)):
-            self.runs[name].note_sender(message, sender)
+            self.runs[name].note_sender(message, sender, key)
         return True
 
     # --- listing and retention ----------------------------------------------------------------------------------------
@@ -596,21 +603,43 @@ class Workflows(Parenting, kw_only=True):
         super().forget(name, None, coord)
         self.finished.pop(name, None)
         run.return_messages([*run.fetched_messages().values()])
-        run.withdraw_messages({sender for _, sender in run.senders})
-        if run.mail:
-            self.mailboxes[name] = [*run.mail]
+        run.withdraw_messages(lambda sender, _: sender not in self.runs)
+        self._keep_mailbox(name, run)
+        self._withdraw_from_mailboxes([*run.mailed], name)
         return True
+
+    def _keep_mailbox(self, name: str, deleted: Run) -> None:
+        if not deleted.mail:
+            return
+        self.mailboxes[name] = [*deleted.mail]
+        if deleted.senders:
+            self.mailbox_senders[name] = deleted.senders
+        for _, sender, _ in deleted.senders:
+            if sender in self.runs:
+                self.runs[sender].mailed[name] = None
+
+    def _take_mailbox(self, name: str) -> tuple[list[bytes], list[SentMessage]]:
+        return self.mailboxes.pop(name, []), self.mailbox_senders.pop(name, [])
+
+    def _withdraw_from_mailboxes(self, names: Sequence[str], relative: str) -> None:
+        """Remove the messages of a relative that starts over from the mailboxes of these deleted runs."""
+        for name in names:
+            mail, senders = self._take_mailbox(name)
+            deleted = Run(mail=mail, senders=senders)
+            deleted.withdraw_messages(lambda sender, _: sender == relative)
+            self._keep_mailbox(name, deleted)
 
     def _truncate(self, name: str, entries: int, coord: Coordinator, unwanted: Collection[str] = ()) -> bool:
         """Keep only a run's first history entries. The messages whose keys are ``unwanted`` are discarded."""
         run = self.runs[name]
-        fetched = run.fetched_messages()
+        fetched, before = run.fetched_messages(), run.steps
         if not super().forget(name, entries, coord):
             return False
         if unwanted:  # a message can precede the cut, and a cancelled call before the cut can refer to it
             unwanted = {*unwanted} - run.received_messages()
             run.replace_steps({key: step for key, step in run.steps.items() if key not in unwanted})
         run.return_messages([each for key, each in fetched.items() if key not in run.steps and key not in unwanted])
+        run.withdraw_messages(lambda sender, key: sender == name and key in before and key not in run.steps)
         tickets = RunTickets(self, name, coord)
         tickets.release_all()
         tickets.return_dropped_jobs(acknowledged=True)
@@ -621,7 +650,7 @@ class Workflows(Parenting, kw_only=True):
     def delete(self, name: str, coord: Coordinator, discards_messages: bool) -> bool:
         """Delete a run, and with ``discards_messages`` its mailbox. Return whether anything was deleted."""
         is_deleted = self.forget(name, None, coord)
-        had_mailbox = discards_messages and self.mailboxes.pop(name, None) is not None
+        had_mailbox = discards_messages and bool(self._take_mailbox(name)[0])
         return is_deleted or had_mailbox
 
     def retain(self, seconds: float | None, coord: Coordinator) -> None:
@@ -659,10 +688,11 @@ class Workflows(Parenting, kw_only=True):
 
     @property
     def is_idle(self) -> bool:
-        return super().is_idle and self.retention is None and not self.mailboxes
+        return super().is_idle and self.retention is None and not (self.mailboxes or self.outgoing)
 
     def summary(self) -> dict[str, Any]:
-        return super().summary() | ({} if self.retention is None else {"retention": self.retention})
+        summary = super().summary() | ({} if self.retention is None else {"retention": self.retention})
+        return summary | ({"outgoing_jobs": len(self.outgoing)} if self.outgoing else {})
 
     def check(self) -> None:
         super().check()
@@ -672,5 +702,6 @@ class Workflows(Parenting, kw_only=True):
             assert {*run.modules} <= self.modules.keys(), "1: its modules are stored"
             assert run.jobs.keys() <= run.steps.keys(), "5: a job leaves the run with its entry"
         assert self.mailboxes.keys().isdisjoint(self.runs), "6: a new run takes over its mailbox"
+        assert self.mailbox_senders.keys() <= self.mailboxes.keys(), "6: and the senders of its messages"
         ended = {name for name, run in self.runs.items() if run.outcome is not None}
         assert self.finished.keys() == (set() if self.retention is None else ended), "3: finished runs expire"

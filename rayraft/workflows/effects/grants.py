@@ -34,6 +34,7 @@ from rayraft.util.uptime import uptime
 from rayraft.workflows.effects.releases import IN_A_STEP
 from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.workflows.engine.results import RecordedResult
+from rayraft.workflows.foreign_jobs import copy_job, forward_jobs
 
 if TYPE_CHECKING:
     from rayraft.workflows.engine.execution import HistorySlot, RunExecution
@@ -51,6 +52,7 @@ class RunGrant(Holding):
         self._run, self.key, self.request = run, key, request
         self.is_foreign = not is_same_group(request.coordinator, run.coordinator)
         self.foreign: Holding | None = None
+        self._job_copy: Sequence[Any] = ()  # of a foreign job, for the run to keep once it is finished
         self.holding: weakref.ref[Holding] | None = None  # the user's `Held`, `Job` or `Part`
         self.tokens: list[tuple[str, int]] = []  # for each reacquisition, the last step before it and the new token
         record = run.history.entries.get(HOLDING + key)
@@ -61,6 +63,10 @@ class RunGrant(Holding):
         super().__init__(mailbox, run_ticket(run.name, key), request.ttl, uptime())
         if self.is_foreign or self.end:
             mailbox.untrack_holding(self.ticket)
+
+    @property
+    def is_foreign_job(self) -> bool:
+        return self.is_foreign and self.request.command == "take"
 
     def current_token(self, first: int) -> int:
         """Return the fencing token. Steps that are replayed after a retry see the one that they ran with."""
@@ -113,10 +119,13 @@ class RunGrant(Holding):
         return response
 
     def _obtain_foreign(self, timeout: float | None, is_cleanup: bool, job: Sequence[Any] = ()) -> WaitGenerator[Any]:
-        request, since = self.request, uptime()
+        request = self.request
+        keeps_copy = self.is_foreign_job and (yield from forward_jobs(self._run.coordinator, request.coordinator.name))
+        since = uptime()
 
         def make(ticket: str, response: Any) -> Any:
             if response:
+                self._job_copy = copy_job(request, response) if keeps_copy else ()
                 self.foreign = Holding(Mailbox.for_handle(request.coordinator), ticket, request.ttl, since)
             return response
 
@@ -131,6 +140,11 @@ class RunGrant(Holding):
                 return INTERRUPTED
             yield from self.foreign.catch_up(since)
         return response
+
+    def put_back_foreign(self) -> None:
+        if self.foreign is not None:
+            self.foreign._end("put_back")
+            self.foreign = None
 
     def update(self, answer: Any) -> None:
         self._changed.resolve(None)
@@ -215,7 +229,8 @@ class RunGrant(Holding):
         if not self.end:
             end = _ENDS_BY_COMMAND.get(command, UNLOCKED if self.request.is_lock else REQUEUED)
             end = LOST if self.foreign is not None and self.foreign.is_lost else end
-            self.end = take_steps(self._send_release(self.key, end, command, args))
+            arguments = self._job_copy if end == FINISHED else args
+            self.end = take_steps(self._send_release(self.key, end, command, arguments))
             if not self.end:
                 raise run.stop_execution()
         if self.foreign is not None:  # after the end record, so that a crash redelivers a job instead of losing it

@@ -5,6 +5,7 @@ from __future__ import annotations
 import queue
 import weakref
 from collections.abc import Callable
+from contextvars import Context
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -29,6 +30,7 @@ from rayraft.workflows.engine.history import HistoryEntry
 from rayraft.workflows.engine.recording import WAIT
 from rayraft.workflows.engine.results import RecordedResult, entry_future
 from rayraft.workflows.engine.suspension import Suspension
+from rayraft.workflows.foreign_jobs import forward_jobs
 from rayraft.workflows.outcomes import pack_error
 from rayraft.workflows.values.call_identity import call_hash
 
@@ -67,6 +69,7 @@ class RunHoldings:
         self._latest_fences: dict[str, str] = {}  # of the reacquired locks, by each of their earlier fences
         self._skipped: dict[RunGrant, None] = {}  # the open locks that a cancelled run has not reacquired
         self._reacquiring: dict[RunGrant, None] = {}
+        self._has_foreign_jobs = False
 
     @property
     def needs_process(self) -> bool:
@@ -103,6 +106,7 @@ class RunHoldings:
                 claim = claim._replace(call=f"{REMOVAL}{request.place!r})")
             grant = RunGrant(run, self._mailbox, claim.key, request)
             self._open[grant] = None
+            self._has_foreign_jobs |= grant.is_foreign_job
             response = yield from self._await_response(claim, grant)
             if grant.end == WITHDRAWN:
                 response = INTERRUPTED
@@ -283,9 +287,14 @@ class RunHoldings:
         if grant.end:
             return job
         ids = grant.request.seal_ids(job[2:] or job[:1])  # a job's ID, or a part's key
-        current = take_steps(grant.obtain(0.0, is_cleanup=True, job=ids))
-        if current == INTERRUPTED or (current and _job_hash(current, grant.request) == _job_hash(job, grant.request)):
-            return job
+        # A cancellation has put a removed job at the front, and another coordinator may have given it a new ID.
+        for wanted in (ids, []) if grant.is_foreign and grant.request.removes else (ids,):
+            grant.put_back_foreign()
+            current = take_steps(grant.obtain(0.0, is_cleanup=True, job=wanted))
+            if current == INTERRUPTED:
+                return job
+            if current and _job_hash(current, grant.request) == _job_hash(job, grant.request):
+                return job
         queries = [key for key in [*run.history.unreplayed_keys] if run.history.entries[key].is_query]
         if not any(are_sequential(key, grant.key) for key in [*run.gate.unreplayed_steps, *queries]):
             grant.release("put_back")
@@ -319,3 +328,5 @@ class RunHoldings:
         """Free what belongs to this process. The run keeps its holdings."""
         for grant in [*self._open]:
             self._close(grant)
+        if self._has_foreign_jobs and self._run.cancellation.reason:  # the end of its cleanup has given them back
+            Context().run(take_steps, forward_jobs(self._run.coordinator))  # which a parent must not record

@@ -378,7 +378,12 @@ def _wait_for(
     if not isinstance(method, Method) or (name := method._name) not in DEDUPLICATED_COMMANDS:
         return (yield awaited)
     if not is_same_group(handle := Handle(*method._settings), run.coordinator):
-        return (yield awaited if key is None else LazyCall(method._with_key(key.key), *awaited._args))
+        # A request that waits in line ends with its process, so repeating its reply would leave the caller waiting.
+        if key is None or name == "meet":
+            return (yield awaited)
+        if name == "put":
+            return (yield from _put_once(method, key, *awaited._args))
+        return (yield LazyCall(method._with_key(key.key), *awaited._args))
     # A handle that the run has stored may be older than this command.
     command = (handle if is_current_coordinator(handle) else run.coordinator).call_from_run
     args = claim.key, call_hash(call.name, (), {}).hash + claim.hash, name, *awaited._args
@@ -391,6 +396,18 @@ def _wait_for(
     if len(response) > 1:
         on_changed(response[1][HASH_BYTES:])
     return response[0]
+
+
+def _put_once(
+    put: Method, key: CallKey, place: str, ticket: str, values: list[Any], may_wait: bool, *options: Any
+) -> WaitGenerator[Any]:
+    """Add jobs to another coordinator's queue. If they must wait for room, their IDs take the place of the key."""
+    response = yield LazyCall(put._with_key(key.key), place, ticket, values, False, *options)
+    if response or not may_wait:
+        return response
+    maxsize, *rest = options
+    ids = (rest and rest[0]) or [f"{key.key.text}/{index}" for index in range(len(values))]
+    return (yield LazyCall(put, place, ticket, values, True, maxsize, ids))
 
 
 def warn_of_changed_arguments(claim: HistorySlot, original: str) -> None:

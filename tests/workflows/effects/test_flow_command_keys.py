@@ -6,6 +6,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import datetime
 from typing import Any
@@ -27,6 +28,7 @@ from rayraft.workflows.engine.recording import Recorder
 from tests.coordination.support import Processes
 from tests.sharding.test_handle import kv as older_shards  # noqa: F401
 from tests.sharding.test_handle import stores  # noqa: F401
+from tests.support import until
 from tests.workflows.effects.test_flow_object_calls import INCREMENTS, bump, coord, increment, kv, sandbox  # noqa: F401
 from tests.workflows.support import Crash, anew, crash, do, kept, log  # noqa: F401
 
@@ -217,6 +219,26 @@ def test_a_crash_does_not_repeat_a_command_to_another_coordinator(sandbox: Sandb
     other = sandbox.start(rayraft.Coordinator, name="other")
     assert interrupted(Flow(coord, "run", use_primitives, other), method).result() == (True, 2)
     assert (Queue(other, "mails").qsize(), Latch(other, "latch", 3).left()) == (1, 2)
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+def test_a_crash_does_not_repeat_a_put_to_a_bounded_queue_of_another_coordinator(
+    sandbox: Sandbox, coord: Any, is_full: bool
+) -> None:
+    other = sandbox.start(rayraft.Coordinator, name="other")
+    jobs = Queue(other, "q", maxsize=2)
+    jobs.put_many("xy" if is_full else "")
+
+    def make_room() -> None:
+        until(lambda: other.look("queue/q")["waiting"])
+        assert [jobs.get(), jobs.get()] == [*"xy"]
+
+    with ThreadPoolExecutor() as pool:
+        consumed = pool.submit(make_room if is_full else list)
+        run = interrupted(Flow(coord, "run", lambda: jobs.put_many("ab", timeout=30)), "put")
+        consumed.result()
+    assert run.result() == 2
+    assert [jobs.get() for _ in range(jobs.qsize())] == [*"ab"]
 
 
 # --- transactions -----------------------------------------------------------------------------------------------------
