@@ -14,7 +14,7 @@ from typing import BinaryIO
 
 from rayraft.archive.bucket import StoredObject, StoreFailure, unavailable_error
 from rayraft.archive.mounts import MountGuard, VolumeMissing
-from rayraft.storage.files import TEMPORARY_SUFFIX, make_directory, private_opener, sync_directory
+from rayraft.storage.files import TEMPORARY_SUFFIX, make_directory, private_opener, sync_directory, sync_file
 
 _TEMPORARY_NAME = re.compile(rf"\.[0-9a-f]{{32}}{re.escape(TEMPORARY_SUFFIX)}")
 ABANDONED_AFTER_SECONDS = 24 * 3600  # the writer of a temporary file this old has crashed
@@ -46,8 +46,7 @@ class DirectoryBucket:
             try:
                 with file:
                     file.write(data)
-                    file.flush()
-                    os.fsync(file.fileno())
+                    sync_file(file)
                 created = _link_exclusively(temporary, path)
                 # A concurrent writer may have created the object or a parent without having synced it yet.
                 for parent in Path(name).parents:

@@ -23,7 +23,7 @@ import msgspec
 
 from rayraft.errors import DamagedBackup, DamagedSnapshot
 from rayraft.raft.types import SnapshotMeta
-from rayraft.storage.files import private_opener, sync_directory
+from rayraft.storage.files import private_opener, sync_directory, sync_file
 from rayraft.storage.snapshot.file_format import verify_snapshot
 from rayraft.storage.space import translate_disk_errors
 
@@ -89,8 +89,7 @@ class BackupWriter:
     def commit(self) -> BackupHeader:
         """Verify the written file and durably rename it to its final name. Raises DamagedBackup."""
         with translate_disk_errors(self._path, _WRITE_ERROR_CONTEXT):
-            self._file.flush()
-            os.fsync(self._file.fileno())
+            sync_file(self._file)
             header = verify_backup(self._temporary_path)
             os.replace(self._temporary_path, self._path)
             sync_directory(self._path.parent)

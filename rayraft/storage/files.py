@@ -15,8 +15,10 @@ The files contain user data and pickles that nodes execute, so only their owner 
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import secrets
+import sys
 import tempfile
 import threading
 import time
@@ -29,6 +31,23 @@ PRIVATE_DIRECTORY_MODE = 0o700
 PRIVATE_FILE_MODE = 0o600
 _TRUNCATE_CHUNK_BYTES = 2 << 20  # bytes; delays a log sync by 8 ms (20 ms for 8 MiB, 60 to 140 ms for a whole file)
 _TRUNCATE_DELAY_SECONDS = 0.02
+# How a file system without a drive of its own, such as SMB, rejects F_FULLFSYNC.
+_FLUSH_UNSUPPORTED_ERRNOS = {errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY}
+
+
+def flush_drive(fd: int) -> None:
+    """Make durable all that was synced on the drive that holds ``fd``. Raises OSError.
+
+    On macOS, ``fsync`` leaves the data in the drive's cache. On Linux, it has already done this.
+    """
+    if sys.platform == "darwin":
+        import fcntl  # not on Windows, where only clients run
+
+        try:
+            fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
+        except OSError as error:
+            if error.errno not in _FLUSH_UNSUPPORTED_ERRNOS:
+                raise
 
 
 def sync_directory(directory: Path) -> None:
@@ -36,6 +55,7 @@ def sync_directory(directory: Path) -> None:
     fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(fd)
+        flush_drive(fd)
     finally:
         os.close(fd)
 
@@ -43,6 +63,7 @@ def sync_directory(directory: Path) -> None:
 def sync_file(file: BinaryIO) -> None:
     file.flush()
     os.fsync(file.fileno())
+    flush_drive(file.fileno())
 
 
 def file_size(path: Path) -> int | None:

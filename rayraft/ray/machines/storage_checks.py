@@ -11,9 +11,11 @@ import os
 import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
+from rayraft.errors import WrongDirectory
 from rayraft.util.procfs import read_stat
 from rayraft.versions import between_versions
 
@@ -37,6 +39,8 @@ _LOCAL_FILE_SYSTEMS = {
     "overlay",
     *_IN_MEMORY_FILE_SYSTEMS,
 }
+# FUSE programs that present a bucket as files. Others, such as CephFS and JuiceFS, are real file systems.
+_BUCKET_DRIVERS = {"blobfuse", "blobfuse2", "gcsfuse", "geesefs", "goofys", "mountpoint-s3", "ossfs", "rclone", "s3fs"}
 CONTAINER_LAYER_REASON = "it is in the container's own layer, which ends with the container: mount a volume"
 EMPTY_DIR_REASON = "is an emptyDir volume, which is deleted with its pod"
 # These match the command line of a raylet, the parent process of a Ray node's workers.
@@ -65,6 +69,13 @@ class DirectoryUser(msgspec.Struct, frozen=True):
     session: str
 
 
+class Mount(NamedTuple):
+    kind: str = "unknown"  # the type of the file system
+    point: str = ""
+    source: str = ""
+    options: str = ""  # separated by commas
+
+
 def check_storage(data_dir: str, nodes: Iterable[str]) -> Ground:
     """Check the existing directories in ``nodes``, and ``data_dir``, where new ones would be created."""
     there = list(nodes)
@@ -86,7 +97,7 @@ def non_durable_storage_reason(path: str | Path) -> str:
         return "Ray unpacks a job's working_dir there, into a new directory for every version of the code"
     if any(RAY_SESSION_NAME_PATTERN.fullmatch(part) for part in real.parts):
         return "it is in the temporary directory of a Ray session"
-    kind, mount = file_system(real)
+    kind, mount, *_ = file_system(real)
     if kind == "overlay":
         return CONTAINER_LAYER_REASON
     if _is_emptydir_volume(mount):
@@ -103,16 +114,34 @@ def _is_emptydir_volume(mount: str) -> bool:
     return False
 
 
-def file_system(path: Path) -> tuple[str, str]:
-    """Return the type and mount point of the file system that holds, or would hold, ``path``."""
-    best = ("unknown", "")
+def file_system(path: Path) -> Mount:
+    """Return the mount that holds, or would hold, ``path``."""
+    best = Mount()
     with contextlib.suppress(OSError, ValueError):
         for line in MOUNTS.read_text().splitlines():
-            _, mount, kind, *_ = line.split(" ")
-            mount = mount.replace("\\040", " ")
-            if path.is_relative_to(mount) and len(mount) >= len(best[1]):  # the last mount at a path wins
-                best = (kind, mount)
+            source, point, kind, options, *_ = line.split(" ")
+            point = point.replace("\\040", " ")
+            if path.is_relative_to(point) and len(point) >= len(best.point):  # the last mount at a path wins
+                best = Mount(kind, point, source, options)
     return best
+
+
+def check_supports_leases(directory: Path) -> None:
+    """Raise WrongDirectory if the mount of ``directory`` is known to hide one machine's writes from another."""
+    mount = file_system(directory.resolve())
+    driver = mount.source if mount.kind == "fuse" else mount.kind.removeprefix("fuse.")
+    if driver in _BUCKET_DRIVERS:
+        problem = f"a bucket that is mounted with {driver}"
+        remedy = "Put data_dir on a disk, and pass the bucket's URL as archive="
+    elif mount.kind in ("nfs", "nfs4") and "nocto" in mount.options.split(","):
+        problem = "NFS that is mounted with the option nocto"
+        remedy = "Mount it without nocto, or put data_dir on a disk"
+    else:
+        return
+    raise WrongDirectory(
+        f"{directory} on machine {os.uname().nodename} is on {problem} (at {mount.point}), where two processes could "
+        f"write to it without noticing each other. {remedy}. To move an existing group, copy its data_dir"
+    )
 
 
 def is_local_disk(path: str | Path) -> bool:

@@ -17,6 +17,7 @@ from rayraft.formats.initial_class import guess_initial_class
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.machines.disk_survey import read_locations, write_locations
 from rayraft.ray.machines.placement import Place
+from rayraft.ray.machines.storage_checks import check_supports_leases
 from rayraft.ray.process.backup_source import BACKUP_DIRECTORY
 from rayraft.ray.process.directory_lease import holding_leases
 from rayraft.ray.spec import NodeSpec
@@ -64,8 +65,9 @@ class NodeDisk:
             assert (self.identity.group, self.identity.node_id) == (self.spec.group, self.spec.node_id), "1"
 
     def load_identity(self) -> Identity | None:
-        """Return None if the disk is blank. Raises StorageError if it belongs to another node or user."""
+        """Return None if the disk is blank. Raises StorageError if it is unsafe, or another node's or user's."""
         spec = self.spec
+        check_supports_leases(self.path)
         check_private(self.path)
         if (identity := read_identity(spec.directory)) is not None:
             check_identity(

@@ -287,8 +287,8 @@ class RocksLogStore:
                 # The background sync covers all writes (invariant 7), so waiting for it is enough.
                 self._has_unfinished_sync = False
                 self._background_sync_seconds = self._sync_thread.wait()
-            elif self._fsync:
-                self._db.flush_wal(True)  # unlike a synced write, this releases the GIL
+            else:
+                self._sync_to_drive()
         except Exception as error:
             raise self._record_disk_failure("sync", error) from error
         if self._check_directory_ownership is not None:  # acknowledge nothing if another process may have taken over
@@ -304,11 +304,16 @@ class RocksLogStore:
             raise self._record_disk_failure("sync", error) from error
         self._last_synced_point = written
 
+    def _sync_to_drive(self) -> None:
+        if self._fsync:
+            self._db.flush_wal(True)  # unlike a synced write, this releases the GIL
+            self._sync_watermark.flush_drive()
+
     def start_sync(self) -> None:
         """See `BackgroundSyncStore`. The thread only syncs; the fence and the watermarks wait for `finish_sync`."""
         self.finish_sync()
         if self._sync_thread is None:
-            self._sync_thread = SyncThread(lambda: self._db.flush_wal(self._fsync), self._wake)
+            self._sync_thread = SyncThread(self._sync_to_drive, self._wake)
         self._sync_thread.start()
         self._has_unfinished_sync = True
 

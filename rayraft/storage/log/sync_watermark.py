@@ -19,7 +19,7 @@ from pathlib import Path
 
 import msgspec
 
-from rayraft.storage.files import write_file
+from rayraft.storage.files import flush_drive, write_file
 
 _SYNC_POINT_STRUCT = struct.Struct(">QQQ")
 _CRC = struct.Struct(">I")
@@ -66,6 +66,10 @@ class SyncWatermark:
     def store(self, point: SyncPoint) -> None:
         """Store ``point``. The log must already be durable up to that point. Raises OSError."""
         os.pwrite(self._fd, _pack(point), 0)
+
+    def flush_drive(self) -> None:
+        """Flush the log's drive through this file, because RocksDB does not expose its descriptors. Raises OSError."""
+        flush_drive(self._fd)
 
     def close(self) -> None:
         if self._fd != _CLOSED_FD:

@@ -35,7 +35,6 @@ one record was therefore synced. RocksDB writes all other files in full and sync
 from __future__ import annotations
 
 import contextlib
-import os
 import re
 import tempfile
 from collections.abc import Iterator, Sequence
@@ -45,7 +44,7 @@ from pathlib import Path
 import msgspec
 from rocksdict import AccessType, Options, Rdict
 
-from rayraft.storage.files import sync_directory
+from rayraft.storage.files import sync_directory, sync_file
 from rayraft.storage.log.invariants import SyncedDataLost, last_write_to_keep
 from rayraft.storage.log.records import HARD_STATE, BadRecord, HardStateRecord, decode_hard_state_record, unpack
 from rayraft.storage.log.wal_files import (
@@ -232,4 +231,4 @@ def _remove(path: Path) -> None:
 def _truncate(path: Path, size: int) -> None:
     with open(path, "r+b") as file:
         file.truncate(size)
-        os.fsync(file.fileno())
+        sync_file(file)

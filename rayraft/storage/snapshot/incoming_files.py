@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from rayraft.errors import DamagedSnapshot
-from rayraft.storage.files import file_size, make_directory, private_opener, sync_directory
+from rayraft.storage.files import file_size, make_directory, private_opener, sync_directory, sync_file
 from rayraft.storage.snapshot.manifest import Manifest, SnapshotFile, verify_content
 
 SYNC_INTERVAL_BYTES = 4 << 20  # a file system may flush all dirty data before it completes a log sync
@@ -89,7 +89,7 @@ class IncomingFiles:
             except DamagedSnapshot as error:
                 self._damage = error
                 return
-            os.fsync(stream.fileno())
+            sync_file(stream)
         path.rename(self._path(file))
 
     def move_to(self, target: Path) -> None:

@@ -18,6 +18,7 @@ import msgspec
 
 from rayraft.errors import DamagedSnapshot
 from rayraft.raft.types import SnapshotMeta
+from rayraft.storage.files import sync_file
 
 MANIFEST_MAGIC = b"rayraft\x02"  # the last byte is the format version; 1 is a plain snapshot
 IMMUTABLE_SUFFIXES = (".sst", ".blob")  # RocksDB never changes these files, so they can be shared by hard links
@@ -141,7 +142,7 @@ def describe_files(directory: Path, known: dict[str, SnapshotFile]) -> list[Snap
         if (file := known.get(path.name)) is None:
             with open(path, "rb") as stream:
                 file = SnapshotFile(path.name, *checksum(stream, path.stat().st_size))
-                os.fsync(stream.fileno())
+                sync_file(stream)
         files.append(file)
     for name in known.keys() - {file.name for file in files}:
         known.pop(name, None)
