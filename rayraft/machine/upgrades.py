@@ -23,7 +23,13 @@ from rayraft.machine.code.classes import (
 )
 from rayraft.machine.code.compatibility import CompatibilityCheck, visit_objects
 from rayraft.machine.code.layout import attributes_of
-from rayraft.machine.code.migration import MIGRATE_HOOK, dump_for_upgrade, generate_migration_hook, migrate
+from rayraft.machine.code.migration import (
+    MIGRATE_HOOK,
+    dump_for_upgrade,
+    generate_migration_hook,
+    has_same_migration,
+    migrate,
+)
 from rayraft.machine.code.modules import unpack_sources
 from rayraft.machine.code.successors import StoredClasses, list_stored_classes
 from rayraft.machine.code.used_classes import upgraded_argument_classes
@@ -197,7 +203,10 @@ class Upgrades:
         with UserCall(), dry_run(), (rows := rows or instance.rows.scratch_copy()).writable():
             loaded = instance.load_packed_class(packed)
             is_migrated = self._has_migrated(self._rollout(packed))
-            new, *_ = migrate(instance.cls, state, loaded, rows.store_open_values, is_migrated=is_migrated)
+            is_repeat = has_same_migration(instance.cls, loaded.cls)
+            new, *_ = migrate(
+                instance.cls, state, loaded, rows.store_open_values, is_migrated=is_migrated, is_repeat=is_repeat
+            )
             check = self._compatibility_with(loaded)
             check.check_state(object_state(new), state)
             check.check_scheduled_calls(self.pickled_timer_calls() if calls is None else calls)

@@ -22,6 +22,7 @@ from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.code.canonical import qualified_class_name
 from rayraft.machine.code.classes import LoadedClass, not_loadable_error
+from rayraft.machine.code.fingerprint import edited_parts, fingerprint_class
 from rayraft.machine.code.functions import function_syntax_tree
 from rayraft.machine.code.layout import (
     PYDANTIC_PRIVATE,
@@ -34,6 +35,8 @@ from rayraft.machine.code.layout import (
 from rayraft.machine.code.modules import KEYVALUE_MODULE
 from rayraft.machine.code.store_state import ConvertedState, build_converted, needs_conversion
 from rayraft.machine.disk.disk_dict import DiskDict, check_class_attributes
+from rayraft.machine.hashing.content import state_content
+from rayraft.machine.hashing.digest import digest_of
 from rayraft.machine.pickling.arguments import PLAIN_TYPES
 from rayraft.machine.pickling.by_value import pickle_with_visitor
 from rayraft.machine.pickling.fidelity.identity import Owner
@@ -45,6 +48,7 @@ from rayraft.machine.pickling.state import (
     has_store_state,
     object_from_state,
     object_state,
+    saved_attributes,
     store_base,
 )
 from rayraft.machine.pickling.unpickling import loads
@@ -256,22 +260,56 @@ def _is_constant_or_empty_container(value: Any) -> bool:
         return False
 
 
+def has_same_migration(old: type, new: type) -> bool:
+    """Return whether ``new`` is a version of ``old`` that has kept its migration hook unedited."""
+    if old.__name__ != new.__name__ or MIGRATE_HOOK not in vars(old) or MIGRATE_HOOK not in vars(new):
+        return False
+    before, after = (fingerprint_class(cls, (), {}).parts for cls in (old, new))
+    return f"{new.__name__}.{MIGRATE_HOOK}" not in edited_parts(before, after)
+
+
+def _attribute_digests(obj: Any, owner: Owner) -> dict[str, bytes]:
+    """References to the object itself do not count, because its stand-in is empty until the migration has run."""
+
+    def content(value: Any) -> Any:
+        return None if value is obj or value is owner.referenced else state_content(value)
+
+    return {name: digest_of(value, content) for name, value in saved_attributes(obj).items()}
+
+
+def _check_unchanged(before: Mapping[str, bytes], after: Mapping[str, bytes]) -> None:
+    if changed := sorted(name for name, digest in before.items() if after.get(name) != digest):
+        raise ValueError(
+            f"the stored class has the same {MIGRATE_HOOK}, and running it again would change {', '.join(changed)}. "
+            "Remove that method. If it should run again, first upgrade to the class without it"
+        )
+
+
 def migrate(
-    old: type, state: bytes, loaded: LoadedClass, store_values: Callable[[], None], *, is_migrated: bool = False
+    old: type,
+    state: bytes,
+    loaded: LoadedClass,
+    store_values: Callable[[], None],
+    *,
+    is_migrated: bool = False,
+    is_repeat: bool = False,
 ) -> list[Any]:
     """Build an instance of the new class from a copy of the old state. Raise UpgradeFailed or ClassNotLoadable.
 
     ``store_values`` stores the values of DiskDicts that the migration has changed in place. The result is the
     instance, followed by any objects that stand for it in its own state (see `dump_object`). If the state
-    ``is_migrated`` already, the migration hook does not run.
+    ``is_migrated`` already, the migration hook does not run. With ``is_repeat``, it must change no attribute.
     """
     try:
         marked_methods(loaded.cls)
         check_class_attributes(loaded.cls)
-        owner, aliases = Owner(loaded.cls), []
+        owner, aliases, must_stay = Owner(loaded.cls), [], {}
         content = owner.load(loads, state, loaded.names)
         if MIGRATE_HOOK in vars(loaded.cls) and not is_migrated:  # an inherited hook was written for an earlier upgrade
-            new = getattr(loaded.cls, MIGRATE_HOOK)(_build_old(old, owner, content))
+            old_object = _build_old(old, owner, content)
+            if is_repeat:
+                must_stay = _attribute_digests(old_object, owner)
+            new = getattr(loaded.cls, MIGRATE_HOOK)(old_object)
             if owner.referenced is not None:
                 aliases = [owner.referenced]
                 if hasattr(new, "__dict__"):  # the checks that follow also visit the alias
@@ -283,6 +321,8 @@ def migrate(
             for name, value in loads(loaded.values, loaded.names).items() if loaded.values else ():
                 set_attribute(new, name, value)
         store_values()
+        if must_stay:
+            _check_unchanged(must_stay, _attribute_digests(new, owner))
         added = {} if APPLY_CONTEXT.predates(WHOLE_STATE_RULES) else added_attributes(new)
         _check_picklable((object_state(new), added), loaded)  # otherwise no snapshot could ever be saved again
     except (ImportError, MemoryError) as error:  # the problem may be specific to this node
