@@ -102,7 +102,7 @@ class Upgrades:
                 instance.cls, state, loaded, instance.rows.store_open_values, is_migrated=is_migrated
             )
             if recheck:
-                self._compatibility_with(loaded).recheck_state(object_state(new), state)
+                self._compatibility_with(loaded).recheck_state(object_state(new), state, self.pickled_timer_calls())
             del state
         class_attributes = instance.class_state.changed_attributes()
         instance.use_class(loaded, Upgraded(rollout.version if rollout else instance.version + 1, packed))

@@ -33,7 +33,7 @@ from rayraft.machine.pickling.by_value import pickle_with_visitor
 from rayraft.machine.pickling.locks import reduce_lock
 from rayraft.machine.pickling.recursion import dumping_state, with_deep_stack
 from rayraft.machine.pickling.unpickling import ShippedClasses, loads
-from rayraft.machine.wire.requests import RENAMED_FIELD_RULES
+from rayraft.machine.wire.requests import RENAMED_FIELD_RULES, TIMER_RECHECK_RULES
 
 
 def visit_objects(value: Any, visit: Callable[[Any], None]) -> None:
@@ -80,11 +80,13 @@ class CompatibilityCheck:
             if has_lost_function or any(map(self._may_differ, table.classes)):
                 self._check_table(table, old_classes)
 
-    def recheck_state(self, state: Any, old_state: bytes) -> None:
-        """Like `check_state`, but read only the tables with a class that some of its old objects would not fit."""
+    def recheck_state(self, state: Any, old_state: bytes, calls: Iterable[tuple[str, bytes]]) -> None:
+        """Check the state and the scheduled ``calls`` again, but only where old objects might not fit their class."""
         known = [*shipped_classes(self._old.names), *self._argument_classes]
         if not any(map(self._is_incompatible, map(self._successor, known))):
             return
+        if not APPLY_CONTEXT.predates(TIMER_RECHECK_RULES):
+            self.check_scheduled_calls(calls)
         tables: list[StoredTable] = []
         visit_objects(state, partial(self._visit_state, tables))
         old_classes = cache(lambda: _classes_by_table(loads(old_state, self._old.names)))

@@ -320,7 +320,7 @@ def test_upgrade_rejects_a_class_incompatible_with_stored_values(
     assert group.has("tea")
 
 
-@pytest.mark.parametrize("place", ["key", "disk"])
+@pytest.mark.parametrize("place", ["key", "disk", "timer"])
 @pytest.mark.parametrize(
     ("old", "new"),
     [
