@@ -6,6 +6,7 @@ Ray's own build is for Linux.
 
 import copyreg
 import errno
+import fcntl
 import importlib
 import mmap
 import os
@@ -78,6 +79,7 @@ if __name__ == "sitecustomize":
     for module, pattern in LINUX_ONLY.items():
         for name in filter(re.compile(pattern).fullmatch, dir(module)):
             delattr(module, name)
+    vars(fcntl).setdefault("F_FULLFSYNC", fcntl.F_GETFD)  # a stand-in that only checks the descriptor
     vars(selectors).pop("EpollSelector", None)
     importlib.reload(selectors)  # so that asyncio chooses again
     os.stat, os.readlink = Checked(os.stat), Checked(os.readlink)
