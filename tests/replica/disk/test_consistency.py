@@ -109,11 +109,7 @@ class TestPowerLoss:
         check_power_losses(new_group(), monkeypatch, share)
 
     def test_planted_unsynced_files_are_caught(self, new_group: NewGroup, monkeypatch: pytest.MonkeyPatch) -> None:
-        class WithoutSync:
-            def __getattr__(self, name: str) -> Any:
-                return (lambda fd: None) if name == "fsync" else getattr(os, name)
-
-        monkeypatch.setattr(manifest, "os", WithoutSync())
+        monkeypatch.setattr(manifest, "sync_file", lambda file: None)
         with pytest.raises(DamagedSnapshot):
             check_power_losses(new_group(), monkeypatch, 0.0)
 
