@@ -248,6 +248,7 @@ class Harness:
             coord.cancel_run(name, False)
             coord.forget_run(name)
             rayraft.Flow(coord, name).forget(discard_messages=True)  # or the next program would receive them
+        take_leftovers(coord)  # deleting a failed run has returned its jobs to their queues
         coord.begin_run("sink", b"code", world.now(), 9e7)
 
         def send() -> None:
