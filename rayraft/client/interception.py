@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import functools
 import sys
-from collections.abc import Callable, Coroutine, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar
-from weakref import WeakKeyDictionary
 
 from rayraft.client.hints import is_in_finalizer
 from rayraft.client.scope import WORKFLOW_SCOPE as WORKFLOW_SCOPE
@@ -23,8 +22,6 @@ workflow_scope = WORKFLOW_SCOPE.get  # None outside workflows, which is all that
 # Set while a workflow's call makes a request to its run's own coordinator, which keeps the answer with the run.
 TICKET_SUFFIX: ContextVar[str] = ContextVar("rayraft_ticket_suffix", default="")
 _TRAMPOLINES: Final[set[str]] = set()  # see `register_trampoline`
-# The calls behind a workflow's ``.remote`` coroutines, so that `rayraft.get` can start them.
-lazy_calls: WeakKeyDictionary[Any, ObjectCall] = WeakKeyDictionary()
 
 
 class ObjectCall(NamedTuple):
@@ -63,8 +60,6 @@ class Interceptor(Protocol):
     """Records the calls of one thread or task of a workflow."""
 
     def perform(self, call: ObjectCall) -> Waitable: ...
-
-    def start(self, call: ObjectCall) -> Any: ...
 
     def call_method(self, method: Any, group: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any: ...
 
@@ -180,10 +175,3 @@ class _RecordedMethod(SyncAndAsyncMethod):  # type: ignore[type-arg]
         if workflow_scope() is None or current_interceptor() is None or is_in_finalizer():
             return self.generator(*args, **kwargs)
         return intercepted(self.describe(self.instance, *args, **kwargs))
-
-    def remote(self, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
-        if current_interceptor() is None:
-            return super().remote(*args, **kwargs)
-        call = self.describe(self.instance, *args, **kwargs)
-        lazy_calls[coroutine := super().remote(*call.args, **call.kwargs)] = call
-        return coroutine

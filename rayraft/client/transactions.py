@@ -16,10 +16,9 @@ from rayraft.client.interception import (
     caller_interceptor,
     current_interceptor,
     intercepted,
-    lazy_calls,
 )
 from rayraft.client.process.identity import this_process
-from rayraft.client.waiting import SyncOrAsync, WaitGenerator, lazy_remote, start_remote, wait_async
+from rayraft.client.waiting import SyncOrAsync, WaitGenerator, start_remote
 from rayraft.errors import BadCall, CommandTimeout
 from rayraft.machine.calls import ttl_seconds
 from rayraft.util.backoff import Backoff
@@ -104,9 +103,7 @@ class transaction(Generic[Arguments, Value]):
         name = getattr(self, "__name__", "transaction")
         if current_interceptor() is None or not isinstance(kv, Handle):
             return start_remote(_in_pool(functools.partial(self, kv, *args, **kwargs)), name)
-        call = self._describe(kv, args, kwargs)
-        lazy_calls[coroutine := lazy_remote(wait_async(intercepted(call)), name)] = call
-        return coroutine
+        return start_remote(intercepted(self._describe(kv, args, kwargs)), name)
 
     def _describe(self, kv: Handle, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ObjectCall:
         name = f"{kv.name}.{getattr(self, '__name__', 'transaction')}"

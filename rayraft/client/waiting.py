@@ -17,7 +17,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, cast
 
 from rayraft.client.hints import reject_await
 from rayraft.client.process.interrupts import SafeCondition, wait_for
-from rayraft.client.scope import is_in_workflow_function
+from rayraft.client.scope import WORKFLOW_SCOPE, is_in_workflow_function
 from rayraft.client.started import StartedCall
 
 Owner = TypeVar("Owner")
@@ -27,7 +27,6 @@ Value = TypeVar("Value")
 # group's reply, because a missing reply would say nothing about the outcome.
 FOREVER_SECONDS = 1e9  # `threading.TIMEOUT_MAX` is only 49 days on Windows
 MIN_REPLY_TIMEOUT_SECONDS = 2.0
-LAZY_CALL_SUFFIX = ".remote(), which does nothing without await or rayraft.get,"
 TIMEOUT_MESSAGE = "nothing arrived before the timeout"
 
 
@@ -164,6 +163,13 @@ class SyncOrAsync:
         return self._asynchronous().__await__()
 
 
+class LazyOperation(SyncOrAsync):
+    """An operation whose asynchronous form starts at once, and returns a `Waitable`."""
+
+    def send(self) -> Waitable:
+        return cast(Waitable, self._asynchronous())
+
+
 def run_in_thread(work: Callable[[], Any]) -> WaitableFuture:
     """Run ``work`` in a new thread with the current context variables.
 
@@ -230,24 +236,24 @@ class SyncAndAsyncMethod(Generic[Arguments, Value]):
 
 def start_remote(steps: WaitGenerator[Value], method: str) -> Coroutine[Any, Any, Value]:
     """Send a method's first call from this thread, so that it keeps its place among the caller's calls."""
-    if is_in_workflow_function():  # its history numbers such calls in the order in which they are awaited
-        return lazy_remote(wait_async(steps), method)
-    remaining = _send_first_call(steps)
+    if is_in_workflow_function():
+        return cast("Coroutine[Any, Any, Value]", WORKFLOW_SCOPE.get().start_remote(steps, method))
+    remaining = send_first_call(steps)
     next(remaining)
     return cast("Coroutine[Any, Any, Value]", StartedCall(method, lambda: wait_async(remaining)))
 
 
-def _send_first_call(steps: WaitGenerator[Value]) -> Generator[Any, Any, Value]:
-    """Pause once when the first call has been sent, and then continue as ``steps`` would."""
+def send_first_call(steps: WaitGenerator[Value]) -> Generator[Any, Any, Value]:
+    """Pause once when the first call has been sent, yielding its future, and then continue as ``steps`` would."""
     is_paused = False
     try:
         awaited = next(steps)
         while True:
             try:
                 if not is_paused:
-                    awaited = awaited.send() if isinstance(awaited, LazyCall) else awaited
+                    awaited = awaited.send() if isinstance(awaited, LazyCall | LazyOperation) else awaited
                     is_paused = True
-                    yield None
+                    yield awaited
                 value = yield awaited
             except BaseException as error:
                 awaited = steps.throw(error)
@@ -262,12 +268,6 @@ def _send_first_call(steps: WaitGenerator[Value]) -> Generator[Any, Any, Value]:
         if not is_paused:
             yield None  # the error belongs to the result
         raise
-
-
-def lazy_remote(coroutine: Coroutine[Any, Any, Value], method: str) -> Coroutine[Any, Any, Value]:
-    """Name a ``.remote`` coroutine, so that Python's warning about a dropped coroutine tells which call was lost."""
-    coroutine.__qualname__ = method + LAZY_CALL_SUFFIX  # type: ignore[attr-defined,unused-ignore]
-    return coroutine
 
 
 def wait(generator: WaitGenerator[Value]) -> Value:

@@ -25,8 +25,8 @@ from rayraft.client.waiting import (
     SyncOrAsync,
     Timeouts,
     WaitGenerator,
-    lazy_remote,
     run_in_thread,
+    start_remote,
     sync_and_async,
     wait_async,
 )
@@ -111,10 +111,10 @@ class _BoundResultMethod(SyncAndAsyncMethod[..., Any]):
         return take_steps(self.generator(*args, **kwargs)).get()
 
     def remote(self, *args: Any, **kwargs: Any) -> Any:
-        return lazy_remote(self._result(*args, **kwargs), self._name)
+        return start_remote(self._value(*args, **kwargs), self._name)
 
-    async def _result(self, *args: Any, **kwargs: Any) -> Any:
-        return (await wait_async(self.generator(*args, **kwargs))).get()
+    def _value(self, *args: Any, **kwargs: Any) -> WaitGenerator[Any]:
+        return (yield from self.generator(*args, **kwargs)).get()
 
 
 class _result_method(sync_and_async[Any, ..., Any]):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import queue
 import time
 import weakref
@@ -13,24 +12,21 @@ from math import inf
 from numbers import Integral
 from typing import Any, TypeVar, overload
 
-from rayraft.client.interception import current_interceptor, lazy_calls
 from rayraft.client.process.interrupts import wait_for
 from rayraft.client.references import ray_references
 from rayraft.client.results import Packet, Result, unlogged
-from rayraft.client.waiting import LAZY_CALL_SUFFIX
 from rayraft.errors import BadCall, BadConfiguration, CommandTimeout
 from rayraft.util.lazy import load_if_ray_is_imported
 from rayraft.util.parameters import NOT_NEGATIVE, Duration, normalize_arguments
 from rayraft.workflows.effects.batches import BatchedResult
 from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, Branch
+from rayraft.workflows.engine.remote_calls import CallInRun
 from rayraft.workflows.engine.results import RecordedResult, StepResult, completion_order
 from rayraft.workflows.engine.runtime import workflow_runtime
-from rayraft.workflows.outcomes import Outcome
 
 Value = TypeVar("Value")
 Remote = TypeVar("Remote", bound=Awaitable[Any])
 
-_started_coroutines: weakref.WeakKeyDictionary[Any, StepResult] = weakref.WeakKeyDictionary()
 # A future's callbacks cannot be removed, so each step gets only one, which completes a stand-in.
 _stand_ins: weakref.WeakKeyDictionary[StepResult, Result] = weakref.WeakKeyDictionary()
 
@@ -69,10 +65,10 @@ def get(results: Any, *, timeout: Duration | None = None) -> Any:
         ]
     except Exception:
         for each in futures:  # the first error stands for the others
-            if not isinstance(each, StepResult):
-                unlogged(each)
-            else:
+            if isinstance(each, StepResult | CallInRun):
                 each.mark_awaited()
+            else:
+                unlogged(each)
         raise
     if limit is not None and pending:
         raise _timeout_error(len(pending), limit)
@@ -116,9 +112,7 @@ def _check_limit(timeout: Duration | None) -> float | None:
 
 
 def _is_result(item: Any) -> bool:
-    if inspect.iscoroutine(item):
-        return item.__qualname__.endswith(LAZY_CALL_SUFFIX)
-    return callable(getattr(type(item), "_parts", None)) or isinstance(item, StepResult)
+    return callable(getattr(type(item), "_parts", None)) or isinstance(item, StepResult | CallInRun)
 
 
 def _is_reference(item: Any) -> bool:
@@ -139,7 +133,7 @@ def _check_results(function: str, results: Any, *, takes_references: bool = Fals
                 f"rayraft.{function} takes results of rayraft's .remote calls, not {each!r:.100}. Use rayraft.get or "
                 "ray.wait for an ObjectRef, and rayraft.wait for runs"
             )
-        if in_workflow and not (isinstance(each, RecordedResult | BatchedResult) or each in lazy_calls):
+        if in_workflow and not isinstance(each, RecordedResult | BatchedResult | CallInRun):
             raise BadCall(
                 f"in a workflow function, rayraft.{function} takes only remote steps and recorded calls, because a "
                 f"replay could not repeat the wait for {each!r:.100}. Move that call into a step, or await it"
@@ -148,25 +142,9 @@ def _check_results(function: str, results: Any, *, takes_references: bool = Fals
 
 
 def _start(result: Any) -> Any:
-    """Return a future for a result. A coroutine starts in the background loop when it is first seen."""
-    if not inspect.iscoroutine(result):
-        return result
-    if result in lazy_calls and (workflow := current_interceptor()) is not None:
-        if result not in _started_coroutines:
-            result.close()
-            _started_coroutines[result] = workflow.start(lazy_calls[result])
-        return _started_coroutines[result]
-    new = StepResult(result.__qualname__.removesuffix(LAZY_CALL_SUFFIX))
-    if (future := _started_coroutines.setdefault(result, new)) is new:
-        future.run_in_background(_outcome_of([result]))
-    return future
-
-
-async def _outcome_of(box: list[Any]) -> Outcome:
-    try:
-        return Outcome(await box.pop())  # in a variable, the error's traceback would keep the coroutine alive
-    except BaseException as error:
-        return Outcome(error=error)
+    if isinstance(result, CallInRun):
+        result.start_waiting()
+    return result
 
 
 def _parts_of(future: Any) -> Iterable[Result]:
@@ -182,6 +160,7 @@ def _parts_of(future: Any) -> Iterable[Result]:
 
 def _ready_positions(futures: list[Any], count: int, limit: float | None) -> list[int]:
     """Return the positions of ``count`` completed futures, or of fewer after ``limit`` seconds."""
+    futures = [each.future() if isinstance(each, CallInRun) else each for each in futures]
     if isinstance(CURRENT_WORKFLOW_SCOPE.get(), Branch):  # a replay must get the same answer
         ready = [at for at, each in enumerate(futures) if isinstance(each, BatchedResult)][:count]
         others = [at for at, each in enumerate(futures) if not isinstance(each, BatchedResult)]

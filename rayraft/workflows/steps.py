@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import copy
 import functools
 import inspect
@@ -308,7 +309,7 @@ def _as_futures(function: str, given: list[Any]) -> list[StepResult]:
         if not isinstance(each, StepResult) and not hasattr(each, "_future"):
             advice = (
                 ". To race a message or a sleep, write a coroutine and use asyncio.wait"
-                if inspect.iscoroutine(each)
+                if asyncio.iscoroutine(each)
                 else ". For the calls of a handle, use rayraft.get or rayraft.wait_ready"
             )
             raise BadCall(f"rayraft.{function} takes futures from step.remote(...) or runs, not {each!r:.100}{advice}")

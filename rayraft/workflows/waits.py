@@ -9,7 +9,7 @@ from collections.abc import Callable
 from datetime import datetime
 from typing import Any
 
-from rayraft.client.waiting import SyncAndAsyncMethod, SyncOrAsync, WaitGenerator
+from rayraft.client.waiting import SyncAndAsyncMethod, SyncOrAsync, WaitableFuture, WaitGenerator
 from rayraft.errors import BadCall
 from rayraft.machine.pickling.arguments import pickle_value
 from rayraft.util.parameters import PAUSE, Duration, normalize_arguments, to_seconds
@@ -75,6 +75,9 @@ def sleep(
     run = scope.run
     branch, until = _recorded_deadline(scope, "sleep", span, *(() if isinstance(seconds, datetime) else (span,)))
     key, _ = run.next_decision(branch)
+    started = WaitableFuture()
+    started.resolve(None)
+    yield started  # ``remote`` returns here, and only a sleep that is waited for may suspend the run
 
     def in_loop() -> Any:
         loop = run.branches.event_loops.get(asyncio.get_running_loop())
@@ -120,7 +123,7 @@ def receive(timeout: Duration | datetime | None = None) -> WaitGenerator[Any]:
                 operation.cancel()
         raise
     finally:
-        del run.suspender.waits[claim.key]
+        run.suspender.waits.pop(claim.key, None)
 
 
 async def _receive(claim: HistorySlot, until: float | None, timeout: object) -> HistoryEntry | None:

@@ -104,18 +104,3 @@ rayraft.wait_ready([kept := kv.increment.remote("key")])
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stderr.count("increment() was never retrieved") == 1
-
-
-def test_dropped_coroutine_warns_with_the_name_of_the_call() -> None:
-    with Sandbox() as sandbox:
-        check_dropped_coroutines(sandbox.start(rayraft.Coordinator))
-
-
-def check_dropped_coroutines(group: Any) -> None:
-    calls: dict[str, Any] = {
-        "result": rayraft.Flow(group, "run").result,
-    }
-    for name, method in calls.items():
-        with pytest.warns(RuntimeWarning, match=rf"{name}\.remote\(\), which does nothing without await") as caught:
-            method.remote(1)
-        assert caught[0].filename == __file__

@@ -7,10 +7,11 @@ import contextvars
 from collections.abc import Callable
 from concurrent.futures import CancelledError
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rayraft.client.handle import Handle, is_same_group
-from rayraft.client.waiting import SyncOrAsync, WaitGenerator, wait_async
+from rayraft.client.waiting import LazyOperation, SyncOrAsync, Waitable, WaitGenerator, wait_async
 from rayraft.client.waiting import wait as take_steps
 from rayraft.errors import BadCall, CommandTimeout, Overloaded, SessionExpired
 from rayraft.machine.pickling.arguments import pickle_value
@@ -55,6 +56,7 @@ def _claim_history_slot(
         scope, f"Flow.{method}", (flow.name,), {}, receiver=arguments, is_step=False, has_effect=has_effect
     )
     run.cancellation.raise_before_call(claim)
+    run.keep_order(claim, ("run", flow.name))
     if has_effect:  # an outcome that was recorded before this call may be outdated
         claim.branch.child_results.pop(id(flow), None)
     return claim
@@ -75,7 +77,7 @@ def _until_answered(idempotent: Callable[[], WaitGenerator[Any]]) -> WaitGenerat
             return (yield from idempotent())
 
 
-def _record(claim: HistorySlot, steps: WaitGenerator[Any]) -> None:
+def _record(claim: HistorySlot, name: str, steps: WaitGenerator[Any]) -> None:
     async def perform() -> HistoryEntry:
         try:
             outcome = Outcome(await wait_async(steps))
@@ -83,6 +85,7 @@ def _record(claim: HistorySlot, steps: WaitGenerator[Any]) -> None:
             outcome = Outcome(error=error)
         return history_entry_for_outcome(claim, outcome)[0]
 
+    claim.branch.started_calls["run", name] = [claim.key]
     claim.branch.run.recorder.start(claim.key, EFFECT, perform())
 
 
@@ -95,7 +98,7 @@ def perform_recorded_operation(
         return (yield from operation())
     claim = _claim_history_slot(scope, flow, method, has_effect=has_effect)
     if claim.entry is None:
-        _record(claim, operation())
+        _record(claim, flow.name, operation())
     return (yield RecordedResult(claim))
 
 
@@ -110,7 +113,7 @@ def start_child(scope: Branch, flow: ChildFlow, delay: float) -> WaitGenerator[N
         return _until_answered(flow.submission(delay, call))
 
     if claim.entry is None:
-        _record(claim, submission())
+        _record(claim, flow.name, submission())
     elif call.shares_group(flow.coordinator):
         if run.children.held is None:
             run.children.held = {*take_steps(run.recorder.call_with_retries(run.coordinator.held_children, run.name))}
@@ -269,6 +272,16 @@ class ChildResult(RecordedResult):
             self.run.recorder.start(self.key, WAIT, finish())
         return self
 
+    def start_waiting(self, timeout: float | None) -> Waitable:
+        """Like `start`, but return a wait of its own, which ends the background work unless another has begun that."""
+        is_shared = self._is_in_background
+        if not is_shared:
+            self._unshare()
+        self.start()
+        return SyncOrAsync(
+            partial(self._wait_in_thread, timeout, is_shared), partial(self._wait_in_task, timeout, is_shared)
+        )
+
     def wait_blocking(self, timeout: float | None) -> Outcome:
         """Wait for the child in this thread, executing it here if it was not started on Ray's workers."""
         run, claim, flow = self.run, self._history_slot, self._flow
@@ -283,6 +296,10 @@ class ChildResult(RecordedResult):
             run.recorder.record(self._history_entry_for(outcome))
         else:
             self.start()
+        return self._wait_in_thread(timeout, is_shared)
+
+    def _wait_in_thread(self, timeout: float | None, is_shared: bool) -> Outcome:
+        run, claim = self.run, self._history_slot
         try:
             if run.wait_with_recorded_timeout(
                 claim.branch, self.is_recorded, timeout, error := self._timeout_error(timeout)
@@ -293,14 +310,10 @@ class ChildResult(RecordedResult):
                 self._stop_waiting()
         return self.deliver(claim.branch)
 
-    async def wait_in_task(self, timeout: float | None) -> Outcome:
-        """Wait for the child in an asyncio task."""
-
-        is_shared = self._is_in_background
-
+    async def _wait_in_task(self, timeout: float | None, is_shared: bool) -> Outcome:
         async def outcome() -> Outcome:
             try:
-                return Outcome(await self.start())
+                return Outcome(await self)
             except Exception as error:
                 return Outcome(error=error)
 
@@ -325,5 +338,7 @@ class ChildResult(RecordedResult):
 
 def child_result(scope: Branch, flow: ChildFlow, timeout: float | None) -> WaitGenerator[Outcome]:
     result = ChildResult.of(scope, flow)
-    outcome: Outcome = yield SyncOrAsync(lambda: result.wait_blocking(timeout), lambda: result.wait_in_task(timeout))
+    outcome: Outcome = yield LazyOperation(
+        partial(result.wait_blocking, timeout), partial(result.start_waiting, timeout)
+    )
     return outcome

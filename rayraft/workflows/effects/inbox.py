@@ -123,7 +123,8 @@ class Inbox:
     def note_delivery(self, receiver: HistorySlot, message: object) -> None:
         task = asyncio.current_task() if asyncio._get_running_loop() is not None else None
         if isinstance(task, WatchedTask) and message is not None:  # a task that has used a message also returns None
-            self._deliveries[receiver.key] = _Delivery(task, message, receiver.branch, receiver.branch.position)
+            branch = self._run.branches.find(receiver.branch) or receiver.branch  # its creator may have made the call
+            self._deliveries[receiver.key] = _Delivery(task, message, branch, branch.position)
 
     def _withdraw_unseen(self) -> None:
         """Withdraw the receivers whose messages the function has not seen. Call this only once it has ended."""

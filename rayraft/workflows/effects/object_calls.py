@@ -14,7 +14,16 @@ from typing import TYPE_CHECKING, Any
 from rayraft.client.handle import Group, Handle, Method, is_same_group, is_waiting
 from rayraft.client.interception import TICKET_SUFFIX, CallKey, ObjectCall, as_operation
 from rayraft.client.unretrieved import ErrorTracker
-from rayraft.client.waiting import LazyCall, SyncOrAsync, Waitable, WaitableFuture, WaitGenerator, wait, wait_async
+from rayraft.client.waiting import (
+    LazyCall,
+    LazyOperation,
+    SyncOrAsync,
+    Waitable,
+    WaitableFuture,
+    WaitGenerator,
+    wait,
+    wait_async,
+)
 from rayraft.coordination.coordinator_check import is_current_coordinator
 from rayraft.coordination.held import HoldingRequest
 from rayraft.coordination.workflow_scope import HoldingT
@@ -44,11 +53,9 @@ class CallRecorder:
         self._scope = scope
 
     def perform(self, call: ObjectCall) -> Waitable:
-        """Return a call that starts when the workflow waits for it."""
-        return SyncOrAsync(lambda: CallResult(self._scope, call).block(), lambda: self.start(call))
-
-    def start(self, call: ObjectCall) -> CallResult:
-        return CallResult(self._scope, call).start()
+        """Return a call that starts when the workflow sends it or waits for it."""
+        make = partial(CallResult, self._scope, call)
+        return LazyOperation(lambda: make().block(), lambda: make().start())
 
     def call_method(self, method: Any, group: Group, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         if is_waiting(group, method._name):
@@ -144,6 +151,7 @@ class CallResult(RecordedResult):
             return self.start().wait_unless_cancelled()
         if claim.entry is None:
             run.gate.block(claim)
+            run.keep_order(claim, self._target(is_query=False), self._target(is_query=True))
             before = CURRENT_WORKFLOW_SCOPE.set(None)
             try:
                 entry = wait(self._make_entry(self._operation(), claim.branch.last_sent_call))
@@ -174,6 +182,10 @@ class CallResult(RecordedResult):
     def start(self) -> CallResult:
         """Perform the call in the background, unless it is recorded."""
         if self._claim.entry is None:
+            is_query = self._call.is_query
+            self.run.keep_order(self._claim, self._target(is_query=not is_query))  # those of one kind are sent in order
+            if not self._call.may_wait:
+                self._claim.branch.started_calls.setdefault(self._target(is_query=is_query), []).append(self.key)
             self._copy_arguments()
             work = self._entry_unless_abandoned(self._operation())
             self.run.recorder.start(self.key, WAIT if self._call.may_wait else EFFECT, work)
@@ -186,6 +198,9 @@ class CallResult(RecordedResult):
                 self._copy_arguments()
             self.run.gate.call_when_admitted(self.key, self._send_now)
         return self
+
+    def _target(self, *, is_query: bool) -> tuple[str, str]:
+        return "queries" if is_query else "commands", self._call.name.rpartition(".")[0]
 
     def _send_now(self) -> None:
         """Send the call from this thread, unless the run has stopped."""

@@ -79,7 +79,8 @@ class ActiveSteps:
         self.running: dict[str, tuple[str, float]] = {}  # the call and its start time
         self.retry_times: dict[str, float] = {}  # the wall-clock time of a failed step's next attempt
         self.attempts: dict[str, StepAttempt] = {}  # kept after the step ends
-        self.unawaited: dict[Any, None] = {}  # an ordered set of `StepResult` futures
+        self.unawaited: dict[Any, None] = {}  # an ordered set of `StepResult` futures, and of calls to wait for
+        self.receiving: dict[Any, None] = {}  # the same for the calls that are withdrawn instead; see `CallInRun`
 
 
 class ActiveChildren:

@@ -7,10 +7,10 @@ import sys
 from bisect import bisect
 from collections.abc import Iterator
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, ClassVar, Final
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from rayraft.client.interception import WORKFLOW_SCOPE, Interceptor
-from rayraft.client.waiting import WaitableFuture
+from rayraft.client.waiting import WaitableFuture, WaitGenerator
 from rayraft.coordination.workflow_scope import ThisStep
 from rayraft.machine.coordination.runs import INTERNAL
 
@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from rayraft.workflows.effects.children import ChildResult
     from rayraft.workflows.effects.object_calls import CallRecorder
     from rayraft.workflows.engine.execution import RunExecution
+    from rayraft.workflows.engine.remote_calls import CallInRun
 
 THREAD_BRANCH_PREFIX: Final = "thread-"  # name prefix of a branch that is named after its first call
 event_counter = itertools.count()  # orders events across the branches of a run
@@ -30,6 +31,7 @@ class Branch:
     """
 
     make_interceptor: ClassVar[type[CallRecorder]]  # set by the worker, since that class depends on this one
+    make_call: ClassVar[type[CallInRun]]  # likewise
 
     def __init__(self, run: RunExecution, owner: object, parent: Branch | None = None, name: str = "") -> None:
         self.run, self.owner_thread_or_task, self.parent = run, owner, parent
@@ -45,6 +47,8 @@ class Branch:
         self.child_results: dict[int, ChildResult] = {}  # unread outcomes of other runs, by ``id`` of the `Flow`
         # When its latest ``handle.method.remote()`` call is answered, and when that call is recorded.
         self.last_sent_call: tuple[WaitableFuture, WaitableFuture] | None = None
+        # The keys of the calls that it has handed to the background, by target. See `RunExecution.keep_order`.
+        self.started_calls: dict[tuple[str, str], list[str]] = {}
         self.last_deadline: float | None = None  # the wall-clock deadline of its latest wait
         self.idle_at_version = -1  # see `RunExecution.on_idle`
         self._step_count = self._decision_count = self._children = 0
@@ -59,6 +63,9 @@ class Branch:
         if self.run.is_over and self.run.cancellation.has_returned and self.run.branches.started_threads.get(self):
             return None  # a daemon thread has outlived its run
         return self.make_interceptor(self) if self.run.history.rules.records_calls else None
+
+    def start_remote(self, steps: WaitGenerator[Any], method: str) -> CallInRun:
+        return self.make_call(self.run, steps, method)
 
     @property
     def upcoming_step_key(self) -> str:

@@ -468,6 +468,12 @@ class RunExecution(Holding):
             seconds = min(left, suspend_in if suspend_in > 0 else CLOCK_CHECK_SECONDS)
             workflow_runtime.backend.wait_for_remote_steps(partial(self.history.wait_for_change, version), seconds)
 
+    def keep_order(self, claim: HistorySlot, *targets: tuple[str, str]) -> None:
+        """Wait for the branch's background calls to these targets, which a new call would otherwise overtake."""
+        for target in targets if claim.entry is None else ():
+            for key in claim.branch.started_calls.pop(target, ()):
+                self.wait(claim.branch, partial(self.history.entries.__contains__, key), awaits_calls=True)
+
     def has_running_calls(self) -> bool:
         """Return whether a call that the gate has admitted may still produce an entry."""
         return (

@@ -32,3 +32,4 @@ class HistoryRules:
         self.checks_commands: Final = self.is_strict  # a command with other arguments stops the replay
         self.batches_raise: Final = self.is_strict  # the first error, at the end of the block
         self.adopts_threads: Final = self.is_strict  # see `rayraft.workflows.engine.threads`
+        self.sends_at_once: Final = self.is_strict  # see `rayraft.workflows.engine.remote_calls`

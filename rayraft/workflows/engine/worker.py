@@ -24,6 +24,7 @@ from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.workflows.engine.event_loop import replay_loops
 from rayraft.workflows.engine.execution import RunExecution, RunHost
 from rayraft.workflows.engine.failures import causes_of
+from rayraft.workflows.engine.remote_calls import CallInRun
 from rayraft.workflows.engine.remote_steps import call_here
 from rayraft.workflows.engine.runtime import backend_for, workflow_runtime
 from rayraft.workflows.engine.threads import adopt_threads
@@ -44,6 +45,7 @@ log = logging.getLogger("rayraft")
 CLEANUP_CHECK_BACKOFF = 0.1, 5.0
 
 Branch.make_interceptor = CallRecorder
+Branch.make_call = CallInRun
 
 
 class ContinueAsNew(BaseException):
@@ -175,6 +177,8 @@ def _join_steps(run: RunExecution, outcome: Outcome) -> Outcome:
     if outcome.error is None or _continuation(outcome.error):
         if not run.branches.root.is_cancelled:
             _join_threads(run)
+            for call in [*run.steps.receiving]:
+                call.withdraw()
             run.cancellation.has_returned = outcome.error is None
             for step in [*run.steps.unawaited]:
                 step.result()
