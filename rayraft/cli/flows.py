@@ -211,9 +211,10 @@ def resume(
     token_file: TokenFileOption = None,
     ca_file: CaFileOption = None,
 ) -> None:
-    """Resume the paused runs and schedules of a copy.
+    """Resume paused runs and schedules.
 
     `rayraft restore` pauses those that it copies from an archive. They repeat whatever the original has done since.
+    Those whose runtime environment is lost move to the environment of this command.
     """
     with connected_coordinator(name, address, token_file, ca_file) as handle:
         count = Flows(handle).resume(prefix)

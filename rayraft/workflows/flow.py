@@ -276,7 +276,8 @@ class Flow(Primitive):
             except LockLost:  # the response was missed
                 continue
             self._is_fresh, outcome = False, None
-            checks_pause, may_be_paused = may_be_paused and run is None, False
+            checks_pause = may_be_paused and run is None
+            may_be_paused = parent is None and run is False  # a pause dismisses those who wait
             if checks_pause:
                 if reason := (yield from self._status()).get("paused"):
                     message = f"the run {self.name!r} is paused, because it was {reason}: retry() resumes it"
@@ -571,8 +572,9 @@ class Flow(Primitive):
         The states are ``working``, ``waiting`` (for one of Ray's workers), ``left`` (until an application calls
         `result`), ``resting`` (without a process, until a wait ends), ``done``, ``failed``, ``cancelled`` and ``not
         begun``. ``cleaning_up`` indicates that a cancelled run is still executing. An unfinished run that
-        `rayraft.restore` has copied from an archive also has ``paused``, with the reason, until `retry` or
-        `Flows.resume` resumes it. A run that has ended or was deleted with unread messages has them in ``messages``.
+        `rayraft.restore` has copied from an archive, or whose runtime environment is lost, also has ``paused``, with
+        the reason, until `retry` or `Flows.resume` resumes it. A run that has ended or was deleted with unread messages
+        has them in ``messages``.
         """
         scope = CURRENT_WORKFLOW_SCOPE.get()
         status: dict[str, Any] = yield from perform_recorded_operation(self, "status", self._status, has_effect=False)

@@ -1,12 +1,15 @@
-"""Count, resume and reassign the runs that a copy of a coordinator inherits (`rayraft.machine.paused_runs`)."""
+"""Pause and resume runs: those that a copy inherits (`rayraft.machine.paused_runs`), or whose environment is lost."""
 
 from __future__ import annotations
 
-from rayraft.client.handle import Handle, Method
+from functools import partial
+
+from rayraft.client.handle import Handle, Method, supports
 from rayraft.client.process.identity import has_exited
-from rayraft.client.waiting import LazyCall, WaitGenerator
+from rayraft.client.waiting import LazyCall, SyncOrAsync, WaitGenerator
 from rayraft.machine.coordination.runs import RUNS
 from rayraft.machine.paused_runs import COUNT_PAUSED_RUNS, PAUSE_RUNS, RESUME_RUNS
+from rayraft.workflows.engine.backend import POOL_KEY_SEPARATOR
 from rayraft.workflows.engine.runtime import backend_for
 
 
@@ -22,11 +25,33 @@ def reassign_inherited_runs(coordinator: Handle) -> WaitGenerator[None]:
     summary = (yield LazyCall(coordinator.look, RUNS)) or {}
     if not all(map(has_exited, summary.get("workers", ()))) and not (yield from count_paused(coordinator)):
         yield LazyCall(Method(coordinator, PAUSE_RUNS, is_command=True))
-        yield from resume_paused(coordinator, "", exact=False)
+        yield from _resume_inherited(coordinator, "", exact=False)
+
+
+def pause_pool(coordinator: Handle, pool: str) -> bool:
+    """Pause the runs of a lost environment. Return False if the coordinator was stored by 1.3, which cannot do that."""
+    if not supports(coordinator, "pause_pool"):
+        return False
+    coordinator.pause_pool(pool)
+    return True
 
 
 def resume_paused(coordinator: Handle, prefix: str, *, exact: bool) -> WaitGenerator[int]:
-    """Resume the paused runs with this name or prefix, and their descendants. Return how many there were."""
+    """Resume the paused runs with this name or prefix, and their descendants. Return how many there were.
+
+    Those whose runtime environment is lost move to that of this process.
+    """
+    moved = 0
+    for former, summary in (yield LazyCall(coordinator.worker_pools)).items():
+        if summary.get("paused"):
+            modules = former.partition(POOL_KEY_SEPARATOR)[2]
+            pool = yield SyncOrAsync(partial(backend_for(coordinator).ensure_workers, coordinator, modules))
+            moved += yield LazyCall(Method(coordinator, "leave_pool", is_command=True), former, pool, prefix, exact)
+    inherited = yield from _resume_inherited(coordinator, prefix, exact=exact)
+    return max(moved, inherited)  # a copy's runs may be paused for both reasons
+
+
+def _resume_inherited(coordinator: Handle, prefix: str, *, exact: bool) -> WaitGenerator[int]:
     if not (yield from count_paused(coordinator, prefix)):  # then the group may have nodes that lack the command
         return 0
     now = backend_for(coordinator).now()

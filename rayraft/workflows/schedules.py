@@ -18,7 +18,7 @@ from rayraft.client.waiting import LazyCall, SyncOrAsync, WaitGenerator, wait
 from rayraft.coordination.coordinator_check import check_coordinator
 from rayraft.errors import BadCall
 from rayraft.machine.coordination.cron import Cron, Timetable, tick_name
-from rayraft.machine.coordination.pools import CLOSED
+from rayraft.machine.coordination.pools import CLOSED, ENVIRONMENT_LOST
 from rayraft.machine.coordination.runs import ARGUMENTS, CANCELLED, DONE, FAILED
 from rayraft.machine.coordination.schedules import CATCH_UP_TICKS, RUN_PREFIX, TICK, Definition
 from rayraft.machine.coordination.workflows import Submission
@@ -185,7 +185,7 @@ class Schedule:
         if scheduler.compile(now).next_tick(int(now)) is None:
             raise BadCall(f"{self._cron!r} never matches a date: check its day and month")
         status = self._run.status()
-        if "paused" in status:
+        if status.get("paused") not in (None, ENVIRONMENT_LOST):  # then this call moves it
             log.warning(f"the schedule {self.name!r} stays paused until Flow(coordinator, {self._run.name!r}).retry()")
         elif status["state"] == CANCELLED:
             log.warning(

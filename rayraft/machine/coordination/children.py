@@ -37,6 +37,16 @@ class Parenting(Scheduling):
         children = self.runs[name].children
         return [each for each, position in children.items() if position is not None or self.runs[each].parent == name]
 
+    def leave_pool(self, former: str, key: str, prefix: str, exact: bool, coord: Coordinator) -> int:
+        """Move the runs with this name or prefix, and their descendants, to another pool. Return their number."""
+        self._open(key)
+        names = [name for name in self.runs if (name == prefix if exact else name.startswith(prefix))]
+        family = self._family(names, self._children)
+        moved = [name for name in family if self.pool_of(name) == former and self.runs[name].outcome is None]
+        for name in moved:
+            self._move(name, key, coord)
+        return len(moved)
+
     def _family(self, names: Sequence[str], children_of: Callable[[str], Sequence[str]]) -> list[str]:
         """Return runs and their descendants, parents first."""
         family, seen = [*names], {*names}

@@ -578,6 +578,17 @@ class Coordinator(HandleMembers):
         """Fail the runs that wait in a pool whose workers cannot start. Return how many there were."""
         return self._settled(self._flows().fail_pool(pool, data, error, self))
 
+    @command
+    def pause_pool(self, pool: str) -> None:
+        """Pause the runs of a worker pool whose runtime environment is lost, until `open_pool` or `leave_pool`."""
+        self._flows().pause_pool(pool, self)
+        self._settle(RUNS)
+
+    @command
+    def leave_pool(self, former: str, pool: str, prefix: str, exact: bool) -> int:
+        """Resume runs of a paused worker pool in another one. See `Parenting.leave_pool`."""
+        return self._settled(self._flows().leave_pool(former, pool, prefix, exact, self))
+
     @query
     def worker_pools(self) -> dict[str, dict[str, int]]:
         """Return a summary of each worker pool except the shared one."""

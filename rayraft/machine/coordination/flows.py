@@ -16,7 +16,7 @@ from msgspec.structs import asdict, astuple
 from rayraft.machine.api.context import new_token, now
 from rayraft.machine.coordination.indexes import SortedNames, TicketIndex, without_indexes
 from rayraft.machine.coordination.places import process_of
-from rayraft.machine.coordination.pools import DISPATCHER, SHARED_POOL, Pool, Pooling
+from rayraft.machine.coordination.pools import DISPATCHER, ENVIRONMENT_LOST, SHARED_POOL, Pool, Pooling
 from rayraft.machine.coordination.retries import WAKE_AT_ONCE
 from rayraft.machine.coordination.runs import (
     BACKOFF,
@@ -163,6 +163,8 @@ class Scheduling(Pooling, dict=True):
         """
         if key != SHARED_POOL and not self.is_current(key, generation):
             return False
+        if key != SHARED_POOL:
+            self.pools[key].is_paused = False  # a client has reopened it while it was being paused
         known = known_generation(ticket)
         if (name := self.line.oldest([(key, each) for each in GENERATIONS if each <= known])) is not None:
             return self._give(ticket, name, coord)
@@ -267,6 +269,15 @@ class Scheduling(Pooling, dict=True):
             self._conclude(name, FAILED, data, coord)
         return len(names)
 
+    def pause_pool(self, key: str, coord: Coordinator) -> None:
+        """Pause a pool whose environment is lost. The callers that wait for its runs ask again, and so learn of it."""
+        if key not in self.pools or self.has_workers(key):
+            return
+        self.pools[key].is_paused = True
+        for ticket, (name, _) in [*self.asking.items()]:
+            if self.pool_of(name) == key and self.shown_state(name) != CANCELLED:  # else they await its cleanup
+                self._dismiss(ticket, False, coord)
+
     def _move(self, name: str, key: str, coord: Coordinator) -> None:
         """Assign a run to another pool. Its current worker keeps it until it suspends or fails."""
         is_queued = name in self.line and key != self.pool_of(name)
@@ -308,6 +319,7 @@ class Scheduling(Pooling, dict=True):
                 "waiting": len(pool.line),
                 "working": working[key],
                 "idle": idle[key],
+                **({"paused": True} if pool.is_paused else {}),
             }
             for key, pool in self.pools.items()
         }
@@ -572,6 +584,7 @@ class Scheduling(Pooling, dict=True):
             "kept": run.kept,
             "environment": self.pool_of(name),
             "environment_replaced": name in self.displaced,
+            **({"paused": ENVIRONMENT_LOST} if run.outcome is None and self.is_in_paused_pool(name) else {}),
         }
 
     @property

@@ -14,6 +14,7 @@ from rayraft.machine.coordination.retries import Retrying
 SHARED_POOL: Final = ""  # serves clients that name no pool; it is always open and has no `Pool`
 DISPATCHER: Final = "dispatcher"  # a pool without runs, for the actor that reopens the others
 CLOSED: Final = "closed"  # the response when a run is submitted to a closed pool
+ENVIRONMENT_LOST: Final = "started in a runtime environment that this Ray cluster does not have"  # why a run is paused
 
 
 class Pool(Struct):
@@ -26,6 +27,7 @@ class Pool(Struct):
     last_active: float = 0.0
     line: dict[str, None] = {}  # its queued runs
     size: int = 0  # how many runs are assigned to it
+    is_paused: bool = False  # its environment is lost, so no workers are started until a client reopens it
 
     def __post_init__(self) -> None:
         self.line = OrderedDict(self.line)
@@ -54,9 +56,13 @@ class Pooling(Retrying, kw_only=True):
     def is_current(self, key: str, generation: int) -> bool:
         return 0 < generation == self.generation_of(key)
 
+    def is_in_paused_pool(self, name: str) -> bool:
+        return name in self.assigned and self.pools[self.assigned[name]].is_paused
+
     def _open(self, key: str) -> int:
         pool = self.pools.setdefault(key, Pool())
         pool.generation, pool.last_active = pool.generation or new_token(), now()
+        pool.is_paused = False
         return pool.generation
 
     def _assign(self, name: str, key: str) -> None:

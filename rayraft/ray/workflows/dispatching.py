@@ -24,6 +24,7 @@ from rayraft.ray.workflows.environment import (
 )
 from rayraft.util.backoff import Backoff
 from rayraft.workflows.outcomes import pack_error
+from rayraft.workflows.paused_runs import pause_pool
 
 log = logging.getLogger("rayraft")
 CreateWorkers = Callable[[str, str, int, dict[str, Any]], None]  # takes group, pool, generation and runtime_env
@@ -58,7 +59,8 @@ class PoolReconciler:
     """Reconciles the actors of a coordinator's worker pools with their runs.
 
     1. At most one launch per pool is in progress.
-    2. After `MAX_ATTEMPTS` launches whose actors all die before serving, the waiting runs fail with the reason.
+    2. After `MAX_ATTEMPTS` launches whose actors all die before serving, the waiting runs fail with the reason. If the
+       environment is lost, they are paused instead.
     """
 
     def __init__(self, coordinator: Handle, create_workers: CreateWorkers) -> None:
@@ -82,15 +84,15 @@ class PoolReconciler:
             if all(alive):
                 if pool["idle"] or pool["working"]:
                     self._launch_attempts_by_pool.pop(key, None)
-            elif pool["waiting"] or pool["working"]:
+            elif (pool["waiting"] or pool["working"]) and not pool.get("paused"):
                 self._launch(key, has_actors=any(alive))
-            elif not any(alive):
+            elif not any(alive) and not pool["waiting"]:
                 self._coordinator.close_pool(key, pool["generation"], CLIENT_LAUNCH_GRACE_SECONDS)
 
     def _launch(self, key: str, *, has_actors: bool) -> None:
         """Start creating the missing workers of a pool, unless it is too early for another attempt.
 
-        After `MAX_ATTEMPTS` that left the pool without any actor, fail its waiting runs instead.
+        After `MAX_ATTEMPTS` that left the pool without any actor, pause it or fail its waiting runs instead.
         """
         launches = self._launch_attempts_by_pool.setdefault(key, LaunchAttempts())
         if time.monotonic() < launches.backoff.retry_at or launches.is_in_progress:
@@ -101,6 +103,9 @@ class PoolReconciler:
                 log.warning("cannot create workflow workers for %r: %s", self._group, type(error).__name__)
         environment = find_environment(self._group, key)
         if launches.backoff.attempts >= MAX_ATTEMPTS and not has_actors:
+            if environment is None and pause_pool(self._coordinator, key):
+                del self._launch_attempts_by_pool[key]
+                return
             cause = ENVIRONMENT_LOST_REASON if environment is None else ENVIRONMENT_BROKEN_REASON
             reason = NO_WORKERS_MESSAGE.format(cause)
             failed_runs = self._coordinator.fail_pool(key, pack_error(FlowStopped(reason)), reason)

@@ -35,7 +35,7 @@ from rayraft.ray.workflows.actors import create_actors, pool_actors, serve_group
 from rayraft.ray.workflows.dispatching import PoolReconciler
 from rayraft.ray.workflows.environment import Environment, find_environment, preserve_environment
 from rayraft.ray.workflows.tasks import externalize, launch, wait_releasing_cpus
-from rayraft.workflows.engine.backend import WorkflowBackend
+from rayraft.workflows.engine.backend import POOL_KEY_SEPARATOR, WorkflowBackend
 from rayraft.workflows.engine.execution import RunExecution
 from rayraft.workflows.engine.runtime import workflow_runtime
 from rayraft.workflows.engine.worker import (
@@ -44,7 +44,7 @@ from rayraft.workflows.engine.worker import (
     take_run_from_pool,
     take_run_from_shared_pool,
 )
-from rayraft.workflows.paused_runs import count_paused, reassign_inherited_runs
+from rayraft.workflows.paused_runs import count_paused, pause_pool, reassign_inherited_runs
 from rayraft.workflows.values import code
 
 log = logging.getLogger("rayraft")
@@ -58,7 +58,6 @@ LONG_POLL_SECONDS = 600.0  # how often a shared-pool worker renews its long poll
 IDLE_VARIABLE, IDLE_SECONDS = "RAYRAFT_WORKER_IDLE_S", 15.0  # the idle timeout of a pool
 POLL_SECONDS, MAINTENANCE_SECONDS = 0.5, 60.0  # dispatcher intervals
 OUTAGE_SECONDS = 2.0  # after this long without a reply, the dispatcher sends the wall-clock time again
-POOL_KEY_SEPARATOR = "+"  # separates the environment hash from the modules hash in a pool key
 _modules_lock = threading.Lock()
 TRANSIENT_ERRORS = (CommandTimeout, LockLost, Overloaded, SessionExpired)
 
@@ -331,7 +330,7 @@ def resume_workers(coordinator: Handle, *, was_down: bool = False, is_from_backu
     """Provide workers for the unfinished runs of a group that `rayraft.start` has resumed or found running.
 
     Runs whose environment this Ray cluster lacks continue in that of this process only if it `can_replace` theirs.
-    The others stay in their pool, and the dispatcher stops each one that is due before its environment is back.
+    The others are paused.
     """
     if not is_current_coordinator(coordinator):
         return
@@ -356,19 +355,21 @@ def resume_workers(coordinator: Handle, *, was_down: bool = False, is_from_backu
         for key, pool in pools.items()
         if pool["runs"] > 0
         and actors.isdisjoint(pool_actors(group, key, pool["generation"]))
-        and find_environment(group, key) is None
+        and (pool.get("paused") or find_environment(group, key) is None)
     }
     adopted = {key: runs for key, runs in lost.items() if environment.can_replace(key.partition(POOL_KEY_SEPARATOR)[0])}
     for modules in {key.partition(POOL_KEY_SEPARATOR)[2] for key in pools.keys() - {DISPATCHER}}:
         replaced = [key for key in adopted if key.partition(POOL_KEY_SEPARATOR)[2] == modules]
         if replaced or coordinator.displaced_runs(own + (POOL_KEY_SEPARATOR + modules if modules else "")):
             ensure_workers(coordinator, modules, replaced)
+    are_paused = [pause_pool(coordinator, key) for key in lost if key not in adopted]
     restore_workers(coordinator)
-    if count := sum(lost.values()) - sum(adopted.values()):
+    if are_paused:
+        fate = "They are paused until then" if all(are_paused) else "Until then, a run that is due fails"
         log.warning(
-            f"{count} unfinished workflow run(s) of {group!r} were started in a runtime environment that this Ray "
-            "cluster does not have. Call rayraft.start from a job with that environment, or move them to this one "
-            "with Flows.upgrade() or Flow.start(). Until then, a run that is due stops with FlowStopped"
+            f"{sum(lost.values()) - sum(adopted.values())} unfinished workflow run(s) of {group!r} were started in a "
+            "runtime environment that this Ray cluster does not have. Call rayraft.start from a job with that "
+            f"environment, or move them to this one with Flows.resume(), Flows.upgrade() or Flow.start(). {fate}"
         )
     if count := sum(runs for key, runs in adopted.items() if key.partition(POOL_KEY_SEPARATOR)[0] != own):
         log.warning(

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from rayraft.workflows.outcomes import Outcome
 
 CLOCK_CHECK_SECONDS: Final = 60.0  # interval between clock readings, in case the clock is adjusted
+POOL_KEY_SEPARATOR: Final = "+"  # separates the environment hash from the modules hash in a pool key
 
 
 class WorkflowBackend:

@@ -113,7 +113,7 @@ class CallInRun(Coroutine[Any, Any, Any]):
     def send(self, value: None) -> Any:
         return self._coroutine.send(value)
 
-    def throw(self, *error: Any) -> Any:  # type: ignore[override]
+    def throw(self, *error: Any) -> Any:
         if self._has_started and not self._is_awaited:  # its task was cancelled before it began, but the call has begun
             self.send(None)
         return self._coroutine.throw(*error)

@@ -104,13 +104,17 @@ def test_actor_is_misplaced_on_a_machine_without_a_node(
 
 
 @pytest.mark.parametrize(
-    ("saved", "reason"),
-    [(Environment({"env_vars": {"TOKEN": SECRET}}, [], None), "Ray cannot set it up"), (None, "does not have")],
+    ("saved", "state", "reason"),
+    [
+        (Environment({"env_vars": {"TOKEN": SECRET}}, [], None), "failed", "Ray cannot set it up"),
+        (None, "waiting", "is paused, because .* does not have"),
+    ],
     ids=["broken", "lost"],
 )
-def test_workflow_fails_if_no_worker_starts_in_its_runtime_env(
-    coord: Handle, monkeypatch: pytest.MonkeyPatch, saved: Environment | None, reason: str
+def test_workflow_fails_or_is_paused_if_no_worker_starts_in_its_runtime_env(
+    coord: Handle, monkeypatch: pytest.MonkeyPatch, saved: Environment | None, state: str, reason: str
 ) -> None:
+    monkeypatch.setattr("rayraft.workflows.flow.PAUSE_CHECK_SECONDS", 0.01)
     monkeypatch.setattr(dispatching, "INITIAL_BACKOFF", 0.0)
     monkeypatch.setattr(dispatching, "actor_names", list)
     monkeypatch.setattr(dispatching, "find_environment", lambda *_: saved)
@@ -119,12 +123,14 @@ def test_workflow_fails_if_no_worker_starts_in_its_runtime_env(
     coord.begin_run("run", b"code", time.time(), 0.0, "pool")
     run, reconciler = rayraft.Flow(coord, "run"), dispatching.PoolReconciler(coord, Mock())
 
-    def has_failed() -> bool:
+    def has_given_up() -> bool:
         reconciler.reconcile(coord.worker_pools())
-        return run.status()["state"] == "failed"
+        return run.status()["state"] == "failed" or "paused" in run.status()
 
     with reconciler._launch_executor:
-        until(has_failed, "the failure of the run")
+        until(has_given_up, "the last attempt")
+        assert has_given_up()
+    assert run.status()["state"] == state
     assert launch.call_count == (dispatching.MAX_ATTEMPTS if saved else 0)
     with pytest.raises(rayraft.FlowStopped, match=reason) as caught:
         run.result(WAIT_TIMEOUT)
@@ -196,6 +202,7 @@ def test_restart_moves_runs_only_to_an_equal_runtime_env(
     monkeypatch.setattr(workers, "restore_workers", Mock())
     monkeypatch.setattr(workers, "ensure_workers", ensure := Mock())
     workers.resume_workers(coord)
+    assert ("paused" in rayraft.Flow(coord, "run").status()) == (region == "us")
     assert [call.args[2] for call in ensure.call_args_list] == ([[pool]] if region == "eu" else [])
     assert ("1 unfinished workflow run(s)" in caplog.text, "were started in a runtime" in caplog.text) == (
         True,

@@ -110,6 +110,7 @@ def test_each_workflow_resumes_in_the_runtime_env_of_its_job(
     assert "1 unfinished workflow run(s) of 'coord' were started in a runtime environment" in caplog.text
     hooked = rayraft.Flow(coord, "hooked")
     assert not hooked.status()["environment_replaced"]
+    assert "runtime environment" in hooked.status()["paused"]
     assert hooked.forget()
 
     kill_the_dispatcher()  # sending a message creates a new one

@@ -116,6 +116,42 @@ def test_runs_that_fail_for_lack_of_workers_can_be_retried(coord: Handle, monkey
     assert take(coord, "m/1/a#1", "a", generation) == "run"
 
 
+def test_runs_of_a_lost_environment_are_paused_until_they_are_moved_or_it_is_back(
+    coord: Handle, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def paused() -> list[str]:
+        return [name for name, status in rayraft.Flows(coord).list() if "paused" in status]
+
+    monkeypatch.setattr(workflow_runtime.backend, "restore_workers", lambda _: None)
+    monkeypatch.setattr(workflow_runtime.backend, "ensure_workers", lambda _, modules: f"here+{modules}")
+    for name in ("due", "due too", "x/1", "x/2"):
+        submit(coord, name, "lost+modules", delay=0.0 if "due" in name else 1e6)
+    coord.pause_pool("lost+modules")
+    assert paused() == ["due", "due too", "x/1", "x/2"]
+
+    assert rayraft.Flow(coord, "due").retry()
+    assert take(coord, "m/1/a#1", "here+modules", coord.open_pool("here+modules", time.time())) == "due"
+    assert rayraft.Flows(coord).resume("x/") == 2
+    assert (pool_of(coord, "x/1"), rayraft.Flow(coord, "x/1").status()["state"]) == (("here+modules", False), "resting")
+    assert paused() == ["due too"]
+
+    generation = coord.open_pool("lost+modules", time.time())
+    assert not paused()
+    assert take(coord, "m/2/b#1", "lost+modules", generation) == "due too"
+
+
+def test_a_caller_that_has_waited_for_long_learns_of_a_pause(coord: Handle, monkeypatch: pytest.MonkeyPatch) -> None:
+    def acquire_run(*args: Any, max_queued_s: float | None) -> Any:
+        on_queued = (lambda: None) if max_queued_s else (lambda: coord.pause_pool.remote("lost"))
+        return worker.acquire_run(*args, max_queued_s=max_queued_s, on_queued=on_queued)
+
+    monkeypatch.setattr("rayraft.workflows.flow.PAUSE_CHECK_SECONDS", 0.01)
+    monkeypatch.setattr("rayraft.workflows.flow.acquire_run", acquire_run)
+    submit(coord, "run", "lost")
+    with pytest.raises(rayraft.FlowStopped, match="is paused"):
+        rayraft.Flow(coord, "run").result(WAIT_TIMEOUT)
+
+
 def test_starting_a_run_reopens_its_worker_pool_if_the_pool_has_just_closed(
     coord: Handle, monkeypatch: pytest.MonkeyPatch
 ) -> None:
