@@ -14,6 +14,7 @@ from msgspec import field
 from msgspec.structs import asdict, astuple
 
 from rayraft.machine.api.context import new_token, now
+from rayraft.machine.coordination.holdings import NONCE
 from rayraft.machine.coordination.indexes import SortedNames, TicketIndex, without_indexes
 from rayraft.machine.coordination.places import process_of
 from rayraft.machine.coordination.pools import DISPATCHER, ENVIRONMENT_LOST, SHARED_POOL, Pool, Pooling
@@ -332,7 +333,8 @@ class Scheduling(Pooling, dict=True):
             return False
         name = self.taken[ticket]
         run = self.runs[name]
-        if key.startswith(BACKOFF):  # not progress: a retry that kills each worker must still reach `DEATHS`
+        # Neither is progress: a retry that kills each worker must still reach `DEATHS`, and a replay may yet mismatch.
+        if key.startswith(BACKOFF) or key == NONCE:
             run.store_backoff(key, (call, mark, well, data, now()))
             return True
         run.since, run.begun = now(), 1

@@ -22,6 +22,9 @@ if TYPE_CHECKING:
 RUN_OWNER: Final = "run "  # with a run's name, replaces the process in a ticket
 # Followed by the key of a request, the key of its end record. With ``#TOKEN`` appended, that of a reacquisition.
 HOLDING: Final = "~holding:"
+# The key of the entry from which a history derives its idempotency keys, and the prefix of its commands' notes.
+# They have the form of end records, so that every version drops them when a retry or a rewind drops an entry.
+NONCE: Final = f"{HOLDING}keys"
 _LOSS: Final = "#lost"  # appended instead, marks a holding that has expired or was revoked
 NEEDED_BY_CLEANUP: Final = "#cleanup"  # appended instead, marks a lock that a cancelled run must reacquire
 _ACQUISITION: Final = "acquire("  # begins the call of a request for a lock
@@ -51,6 +54,8 @@ def reopen_holdings(before: dict[str, Step], kept: dict[str, Step]) -> dict[str,
     dropped_at = [positions[key] for key in dropped]
     last_step = max((positions.get(key, 0) for key in kept if not key.startswith("~")), default=0)
     for record in records:
+        if record.startswith(NONCE) and not dropped:  # a command that was in flight keeps its idempotency key
+            continue
         request, _, token = record.removeprefix(HOLDING).partition("#")
         if request not in kept or record.endswith((_LOSS, NEEDED_BY_CLEANUP)):
             keys.discard(record)

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any
 
 from rayraft.client.handle import Handle, accepts_keys, group_of
 from rayraft.client.idempotency import IdempotencyKey
-from rayraft.client.waiting import WaitGenerator, wait, wait_async
+from rayraft.client.waiting import WaitGenerator, wait
 from rayraft.errors import BadCall
+from rayraft.machine.coordination.holdings import NONCE
 from rayraft.machine.idempotency import WORKFLOW_KEYS
-from rayraft.workflows.engine.history import ENTRY_OVERHEAD_BYTES, FLAG_STRICT, NONCE, HistoryEntry
-from rayraft.workflows.engine.runtime import workflow_runtime
+from rayraft.workflows.engine.history import ENTRY_OVERHEAD_BYTES, FLAG_STRICT, HistoryEntry
 from rayraft.workflows.outcomes import check_size, pack
 
 if TYPE_CHECKING:
@@ -58,16 +58,11 @@ class CommandKeys:
         return CommandKey(claim, digest.hexdigest())
 
     def store_nonce(self) -> WaitGenerator[None]:
-        """Commit the nonce, unless the history has it. Like any entry, it must wait for the `ReplayGate`."""
+        """Commit the nonce, unless the history has it."""
         if not self._is_stored:
             flags = FLAG_STRICT if self._run.history.rules.is_strict else 0
             yield from _write(self._run, HistoryEntry(NONCE, "idempotency keys", data=self._nonce, flags=flags))
             self._is_stored = True
-
-    def store_nonce_soon(self) -> None:
-        """Like `store_nonce`, for a call that the gate admits. That holds the history's lock, so it must not block."""
-        if not self._is_stored:
-            workflow_runtime.submit(wait_async(self.store_nonce()))
 
 
 class _CheckedKey(IdempotencyKey):
@@ -103,7 +98,7 @@ class CommandKey:
                 "sent that command with different arguments. Compute random values and times in a step. With run = "
                 f"Flow(coordinator, {self._run.name!r}), run.retry() sends the new command as well, and run.forget() "
                 "starts over",
-                [],
+                [NONCE],
             )
 
     def last_attempt(self) -> tuple[IdempotencyKey, Any] | None:
@@ -119,6 +114,18 @@ class CommandKey:
         self._attempts += 1
         wait(_write(self._run, HistoryEntry(self._note_key(self._attempts), "transaction", data=data)))
         return self.key.in_batch(self._attempts)
+
+
+def note_arrival(claim: HistorySlot) -> WaitGenerator[None]:
+    """Stop the run if an earlier execution may have passed this barrier, which is on another coordinator."""
+    run, key = claim.branch.run, f"{NONCE}:{claim.key}"
+    if key in run.history.entries:
+        raise run.halt(
+            f"the run {run.name!r} was interrupted in {claim.call}, and cannot tell whether that barrier has let it "
+            "pass. run.retry() arrives again. A barrier on the run's own coordinator survives interruptions",
+            [key],
+        )
+    yield from _write(run, HistoryEntry(key, "arrival"))
 
 
 def _write(run: RunExecution, entry: HistoryEntry) -> WaitGenerator[None]:

@@ -31,7 +31,8 @@ from rayraft.errors import CommandTimeout
 from rayraft.machine.coordination.queued_calls import ticket_suffix
 from rayraft.machine.coordination.runs import DEDUPLICATED_COMMANDS
 from rayraft.workflows.effects.batches import RecordedBatch
-from rayraft.workflows.effects.command_keys import CommandKey
+from rayraft.workflows.effects.command_keys import CommandKey, note_arrival
+from rayraft.workflows.effects.queries import entry_without_result, halt_if_reread_differs
 from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.workflows.engine.history import HistoryEntry
 from rayraft.workflows.engine.recording import EFFECT, WAIT
@@ -131,7 +132,7 @@ class CallResult(RecordedResult):
             return  # the primitive reports an invalid coordinator, and the run's own needs no key
         try:
             self._command_key = run.command_keys.key_for(self._claim, call.target)
-            if self._command_key is not None and self.key not in run.gate.held:
+            if self._command_key is not None:
                 wait(run.command_keys.store_nonce())
         except Exception as error:
             self._command_key = error
@@ -216,7 +217,6 @@ class CallResult(RecordedResult):
             key = self._key_or_raise()
             if key is not None:
                 method = method._with_key(key.key)
-                self.run.command_keys.store_nonce_soon()
             reply: Waitable = method.remote(*self._call.args, **self._call.kwargs)
         except Exception as error:  # a failure to send is recorded like any other outcome
             failure = WaitableFuture()
@@ -255,10 +255,8 @@ class CallResult(RecordedResult):
 
     def _operation(self) -> WaitGenerator[Any]:
         call = self._call
-        if (key := self._key_or_raise()) is not None:
-            yield from self.run.command_keys.store_nonce()  # the gate may have held the call
-            if call.keyed_operation is not None:
-                return (yield from call.keyed_operation(key, *call.args, **call.kwargs))
+        if (key := self._key_or_raise()) is not None and call.keyed_operation is not None:
+            return (yield from call.keyed_operation(key, *call.args, **call.kwargs))
         steps = call.operation(*call.args, **call.kwargs)
         return (yield from steps if call.is_query else deduplicated(self._claim, call, steps, key, self._note_applied))
 
@@ -302,9 +300,10 @@ class CallResult(RecordedResult):
 
     def _entry_for(self, outcome: Outcome) -> HistoryEntry:
         entry, self.outcome = history_entry_for_outcome(self._claim, outcome)
-        if entry.is_query and outcome.error is None and not entry.succeeded:
-            log.warning("a replay of the run %r will repeat a query, because %s", self.run.name, self.outcome.error)
-            entry, self.outcome = self._claim.make_entry(True, b""), outcome
+        if entry.is_query and outcome.error is None:
+            halt_if_reread_differs(self._claim, outcome.value)
+            if not entry.succeeded:
+                entry, self.outcome = entry_without_result(self._claim, outcome.value), outcome
         if isinstance(error := self.outcome.error, Exception):
             name = self._call.name
             self._tracker = ErrorTracker((0,), self._retrieved, lambda _: (name, error))
@@ -393,6 +392,8 @@ def _wait_for(
     if not isinstance(method, Method) or (name := method._name) not in DEDUPLICATED_COMMANDS:
         return (yield awaited)
     if not is_same_group(handle := Handle(*method._settings), run.coordinator):
+        if name == "meet" and run.history.rules.is_strict:
+            yield from note_arrival(claim)
         # A request that waits in line ends with its process, so repeating its reply would leave the caller waiting.
         if key is None or name == "meet":
             return (yield awaited)

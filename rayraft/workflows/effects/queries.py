@@ -6,18 +6,22 @@ import logging
 import sys
 from collections import Counter
 from types import FrameType
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 from zlib import crc32
 
 from rayraft.machine.coordination.runs import CANCELLATION, QUERY
+from rayraft.machine.hashing.content import content_of
 from rayraft.workflows.engine.frames import ENTRY_POINTS
+from rayraft.workflows.values.call_identity import call_hash
 
 if TYPE_CHECKING:
     from rayraft.workflows.engine.branch import Branch
-    from rayraft.workflows.engine.history import History
+    from rayraft.workflows.engine.execution import HistorySlot
+    from rayraft.workflows.engine.history import History, HistoryEntry
 
 log = logging.getLogger("rayraft")
 _REREAD_SUFFIX: Final = "+"
+_HASH_LABEL: Final = " with the result #"  # in the call of an entry that has only the hash of its result
 
 
 class QueryMatcher:
@@ -80,6 +84,32 @@ class QueryMatcher:
         entry = self._history.entries.get(CANCELLATION + branch.path)
         if entry is not None and (position := entry.data.decode()).startswith(f"{prefix}|"):
             branch.run.cancellation.raise_at(branch, position, is_live=False)
+
+
+def entry_without_result(claim: HistorySlot, value: Any) -> HistoryEntry:
+    """Return the entry of a query whose result cannot be stored, and that a replay therefore sends again."""
+    entry = claim.make_entry(True, b"")
+    if not claim.branch.run.history.rules.is_strict:
+        return entry
+    return entry._replace(call=entry.call + _HASH_LABEL + _hash_result(value))
+
+
+def halt_if_reread_differs(claim: HistorySlot, value: Any) -> None:
+    """Stop the run if a query that is sent again returns something other than what the workflow has already used."""
+    run = claim.branch.run
+    first = run.history.entries.get(claim.key.rstrip(_REREAD_SUFFIX))
+    if first is None or _HASH_LABEL not in first.call or first.call.endswith(_hash_result(value)):
+        return
+    raise run.halt(
+        f"the result of {claim.call} in the run {run.name!r} could not be stored, and the replay has read a different "
+        "one. Read less at a time, or read it in a step with a spill_dir. run.retry() continues with the new result, "
+        "and repeats all later steps",
+        [key for key, entry in [*run.history.entries.items()] if entry.seq >= first.seq],
+    )
+
+
+def _hash_result(value: Any) -> str:
+    return call_hash("", (value,), {}, convert=content_of).hash.hex()
 
 
 def _call_site() -> tuple[str, str]:

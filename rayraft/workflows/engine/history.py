@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
 from rayraft.client.waiting import WaitableFuture
-from rayraft.machine.coordination.holdings import HOLDING
+from rayraft.machine.coordination.holdings import HOLDING, NONCE
 from rayraft.machine.coordination.runs import ARGUMENTS, INTERNAL, MAIL, QUERY, RECORDED_CALLS, Step
 from rayraft.workflows.engine.rules import ORIGINAL, OWNED_CHILDREN, HistoryRules
 
@@ -28,10 +28,6 @@ REUSABLE_STEP_PREFIX: Final = f"{INTERNAL}spare:"
 # Key prefixes of markers. They are followed by the key of a step that a retry drops although later steps remain, by the
 # key of a pending wait for a message or a run, and by the name given to `rayraft.patched`.
 DROPPED_STEP_PREFIX, WAIT_PREFIX, PATCH_PREFIX = f"{INTERNAL}dropped:", f"{INTERNAL}waiting:", f"{INTERNAL}patch:"
-# The key of the nonce of `CommandKeys`, and the prefix of the notes of transactions. It is stored. These are end
-# records without a request, which the coordinator drops at every retry and rewind (`reopen_holdings`), whichever
-# version of rayraft asks for it.
-NONCE: Final = f"{HOLDING}keys"
 # A replay need not reach these.
 UNPOSITIONED_PREFIXES: Final = HOLDING, REUSABLE_STEP_PREFIX, DROPPED_STEP_PREFIX, PATCH_PREFIX
 # The size of a history is that of its entries' data, plus an estimate for each entry's key, call and header.

@@ -64,7 +64,6 @@ def replays_repeat_commands(patch: pytest.MonkeyPatch) -> None:
 
 def nonces_are_not_stored(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(command_keys.CommandKeys, "store_nonce", lambda _: iter(()))
-    patch.setattr(command_keys.CommandKeys, "store_nonce_soon", lambda _: None)
 
 
 def finished_runs_keep_locks(patch: pytest.MonkeyPatch) -> None:

@@ -125,14 +125,26 @@ async def measure_async(kv: Any) -> Any:
 
 
 @pytest.mark.parametrize("body", [measure, measure_async])
-def test_a_query_above_the_size_limit_is_read_again(
-    coord: Any, kv: Any, body: Any, monkeypatch: Any, caplog: Any
-) -> None:
+def test_a_query_above_the_size_limit_is_read_again(coord: Any, kv: Any, body: Any, monkeypatch: Any) -> None:
     monkeypatch.setattr(outcomes, "DEFAULT_MAX_PAYLOAD_BYTES", 100_000)
     kv.put("large", bytes(200_000))
     crash(run := crashed_after(coord, body, kv), "end")
     assert (run.result(), log) == (200_000, [200_000, "end"])
-    assert "will repeat a query" in caplog.text
+
+
+@pytest.mark.parametrize("body", [measure, measure_async])
+def test_a_query_above_the_size_limit_stops_the_run_if_its_result_has_changed(
+    coord: Any, kv: Any, body: Any, monkeypatch: Any
+) -> None:
+    monkeypatch.setattr(outcomes, "DEFAULT_MAX_PAYLOAD_BYTES", 100_000)
+    kv.put("large", bytes(200_000))
+    run = crashed_after(coord, body, kv)
+    kv.put("large", b"x" * 200_000)
+    for _ in range(2):
+        with pytest.raises(rayraft.FlowStopped, match="has read a different one"):
+            Flow(coord, "run").result()
+    assert run.retry()
+    assert (run.result(), log) == (200_000, [200_000, 200_000, "end"])
 
 
 def test_a_new_query_before_a_mismatch_keeps_the_old_code(coord: Any, kv: Any) -> None:

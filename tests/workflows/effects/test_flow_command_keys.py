@@ -146,6 +146,22 @@ def pipeline(kv: Any) -> Any:
     return rayraft.get([kv.increment.remote("n") for _ in range(20)])
 
 
+def test_a_retry_that_drops_nothing_does_not_repeat_a_command_in_flight(coord: Any, kv: Any) -> None:
+    run = interrupted(Flow(coord, "run", count, kv))
+    assert run.terminate()
+    assert run.retry()
+    assert (run.result(), kv.get("n")) == (1, 1)
+
+
+def test_a_run_that_may_have_passed_a_barrier_of_another_coordinator_stops(sandbox: Sandbox, coord: Any) -> None:
+    barrier = rayraft.Barrier(sandbox.start(rayraft.Coordinator, name="other"), "gate", 1)
+    run = interrupted(Flow(coord, "run", lambda: barrier.wait()))
+    with pytest.raises(rayraft.FlowStopped, match="cannot tell whether"):
+        run.result()
+    assert run.retry()
+    assert run.result() == 0
+
+
 def test_equal_commands_in_flight_are_each_applied_once_and_in_order(coord: Any, kv: Any) -> None:
     assert (interrupted(Flow(coord, "run", pipeline, kv), skip=5).result(), kv.get("n")) == ([*range(1, 21)], 20)
 
