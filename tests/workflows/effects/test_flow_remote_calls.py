@@ -111,6 +111,21 @@ def test_a_receive_whose_task_never_began_takes_no_message(coord: Any) -> None:
     assert Flow(coord, "run", impatient).result(WAIT_TIMEOUT) == "message"
 
 
+def test_a_run_sleeps_on_with_calls_that_it_awaits_later(sandbox: Any, coord: Any) -> None:
+    async def patient() -> Any:
+        message, short = rayraft.receive.remote(), rayraft.sleep.remote(0.01)
+        await rayraft.sleep.remote(days=3)
+        await short
+        return await message
+
+    run = Flow(coord, "run", patient).start()
+    run.send("first")
+    run.send("second")
+    until(lambda: (status := run.status())["state"] == "resting" and status["steps"] == 3)
+    sandbox.advance(4 * 86400)
+    assert run.result(WAIT_TIMEOUT) == "first"
+
+
 def test_a_history_of_an_earlier_release_sends_calls_as_they_are_awaited(
     coord: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
