@@ -12,6 +12,14 @@ from rayraft.machine.coordination.coordinator import Coordinator
 
 # The newest command that this client calls, which came with rayraft 1.1. Given an unknown ticket, it does nothing.
 REQUIRED_COMMAND: Final = "release_at"
+# The methods that a coordinator from 1.3 lacks, and whether each is a command. This client works without them.
+OPTIONAL_METHODS: Final = {
+    "outgoing_job": False,
+    "delete_outgoing_job": True,
+    "restore_job": True,
+    "pause_pool": True,
+    "leave_pool": True,
+}
 
 
 def is_coordinator(handle: Handle) -> bool:

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import logging
 import secrets
-from typing import Any, Final
+from typing import Any
 
 from rayraft.client.handle import Handle, add_methods, keyed
 from rayraft.client.idempotency import IdempotencyKey
 from rayraft.client.waiting import LazyCall, WaitGenerator
-from rayraft.coordination.coordinator_check import outdated_coordinator
+from rayraft.coordination.coordinator_check import OPTIONAL_METHODS, outdated_coordinator
 from rayraft.coordination.held import HoldingRequest
 from rayraft.errors import BadCall, RayraftError
 from rayraft.machine.idempotency import WORKFLOW_KEYS
@@ -22,8 +22,6 @@ from rayraft.machine.pickling.unpickling import loads_result
 from rayraft.machine.sealed import Sealed
 
 log = logging.getLogger("rayraft")
-# The methods that a coordinator from 1.3 lacks, and whether each is a command.
-OPTIONAL_METHODS: Final = {"outgoing_job": False, "delete_outgoing_job": True, "restore_job": True}
 
 
 def copy_job(request: HoldingRequest, response: list[Any]) -> tuple[str, str, bytes]:

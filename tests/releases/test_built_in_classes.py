@@ -11,14 +11,13 @@ from pathlib import Path
 import pytest
 
 import rayraft
-from rayraft.coordination.coordinator_check import REQUIRED_COMMAND
+from rayraft.coordination.coordinator_check import OPTIONAL_METHODS, REQUIRED_COMMAND
 from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.code import classes
 from rayraft.machine.code.classes import pack_class, read_attached_sources, unpack_class, with_attached_sources
 from rayraft.machine.code.modules import uninstall_overlay, unpack_sources
 from rayraft.machine.objects import UPGRADE_COMMAND
 from rayraft.ray.startup.initial_class import founding_machine, make_initial_machine
-from rayraft.workflows.foreign_jobs import OPTIONAL_METHODS
 from tests.machine.support import ask, run
 from tests.releases.support import Disk, Sample, StoredGroup, plant, samples
 from tests.releases.test_data import further_command
