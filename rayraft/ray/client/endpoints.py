@@ -61,9 +61,8 @@ class RayEndpoints:
                 prefetch_address(handle)
             else:
                 self.ray_client.call(partial(_ping, handle), lambda _: None)
-        self._callers = {node: self._new_caller(node, handle) for node, handle in handles.items()}
-        # Pending watches, by the function that ends each one: the node and the request.
-        self._pending_leader_watches: dict[ReplyCallback, tuple[NodeId, bytes]] = {}
+        self._callers = {node: self._new_caller(handle) for node, handle in handles.items()}
+        self._pending_leader_watches: dict[ReplyCallback, ReplyCallback] = {}  # by the function that ends each one
         self._refreshing = threading.Lock()  # held while a lookup thread exists
         self._refresh_now = SafeEvent()  # ends that thread's initial delay
         lifelines.lifelines().add_nodes(group, handles)  # so that the nodes can detect this process's exit
@@ -81,7 +80,7 @@ class RayEndpoints:
                 sent = link.call(kind, data, done)
                 if sent is not None:
                     return sent
-            return caller.call_through_ray(kind, data, done)
+            return caller.call_without_link(kind, data, done)
         except Exception as error:  # Ray is shutting down or has a new session, where old watches never complete
             self.refresh()
             for end_watch in list(self._pending_leader_watches):
@@ -130,14 +129,11 @@ class RayEndpoints:
         """Ask ``node`` to reply with its `View` once the term, the leader or the membership changes."""
 
         def end(answer: bytes | BaseException) -> None:
-            # The watch may be sent over several routes. The first reply wins.
-            pending = self._pending_leader_watches.pop(end, None)
-            if pending is not None:
+            if self._pending_leader_watches.pop(end, None) is not None:  # otherwise `_call` has failed it
                 done(answer)
 
-        known_view = View(term, leader).encode()
-        self._pending_leader_watches[end] = (node, known_view)
-        call = self._call(Kind.WATCH, node, known_view, end)
+        self._pending_leader_watches[end] = done
+        call = self._call(Kind.WATCH, node, View(term, leader).encode(), end)
         if call is not None:
             call.detach()  # a background thread receives the reply
 
@@ -177,7 +173,7 @@ class RayEndpoints:
                     # Equal handles name the same actor, but the old one may belong to an earlier Ray session.
                     known.handle = handle
                     continue
-                self._callers[node] = self._new_caller(node, handle)
+                self._callers[node] = self._new_caller(handle)
                 if known is not None:  # the node has moved; closing the old link resends its calls at once
                     known.close()
             self.nodes = tuple(sorted(handles))
@@ -204,11 +200,11 @@ class RayEndpoints:
                 self.shutdown_error = type(error)(*error.args)  # drop the traceback; callers see this as the cause
             raise
 
-    def _new_caller(self, node: NodeId, handle: Any) -> NodeCaller:
+    def _new_caller(self, handle: Any) -> NodeCaller:
         on_failure = partial(self.refresh, REFRESH_DELAY_SECONDS)
         if self.ray_client is not None:
             return RayClientCaller(handle, self.ray_client, on_failure)
-        return NodeCaller(handle, partial(self._resend_watches, node), on_failure, self._on_frame)
+        return NodeCaller(handle, lambda _: None, on_failure, self._on_frame)
 
     def _on_frame(self, link: Link, frame: Frame) -> None:
         """Tell the leader how far each node is, so that it can follow the workload (`replica.leader_locality`)."""
@@ -221,12 +217,6 @@ class RayEndpoints:
             if caller.link is None or caller.link.lost:  # in a large group, the nearest node may not have one yet
                 with contextlib.suppress(Exception):  # Ray is shutting down
                     caller.open_link()
-
-    def _resend_watches(self, node: NodeId, link: Link) -> None:
-        """Resend pending leader-change long polls over the new link to ``node``, which is faster than Ray calls."""
-        for end, (watched_node, known_view) in self._pending_leader_watches.copy().items():
-            if watched_node == node:
-                link.call(Kind.WATCH, known_view, end)
 
     def close(self) -> None:
         for caller in list(self._callers.values()):

@@ -56,7 +56,7 @@ def durable(
         lock: The name of an attribute with a `threading` lock, which is held while the state is pickled.
         transient: The names of attributes that are not saved, such as connections and caches.
         save_every: Save in the background at this interval, in seconds, instead of at the end of each call. A crash
-            then loses the changes since the last save.
+            then loses the changes since the last save. A clean exit saves at once.
         allow_changed_args: Restore the stored state even if it overrides constructor arguments that have changed.
 
     Raises:

@@ -212,12 +212,21 @@ def test_a_special_method_a_compiled_graph_and_an_interrupted_stream(create):
         graph.teardown()
 
 
-def test_terminating_an_actor_saves_at_once(store):
+def test_a_clean_exit_saves_at_once(store):
     cls = ray.remote(num_cpus=0)(make_tally("leaving", save_every=3600))
+
+    def saved_at():
+        return next(state.saved_at for state in list_states(store) if state.identity == "leaving")
+
     tally = cls.remote()
     assert ray.get(tally.add.remote()) == 1
+    before = saved_at()
+    del tally
+    until(lambda: saved_at() != before, "the last save")
+    tally = cls.remote()
+    assert ray.get(tally.add.remote()) == 102
     ray.wait([tally.__ray_terminate__.remote()])
-    assert ray.get(cls.remote().add.remote()) in (2, 102)  # the hook runs after the caller has heard of the exit
+    assert ray.get(cls.remote().add.remote()) in (103, 203)  # the hook runs after the caller has heard of the exit
 
 
 def test_a_missing_store_stops_the_actor_with_the_remedy(create):
