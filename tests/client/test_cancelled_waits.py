@@ -16,6 +16,7 @@ import rayraft
 from rayraft.client.client import wait_for_pending_commands
 from rayraft.client.guarded import call as waiting_call
 from rayraft.client.handle import client_of
+from rayraft.machine.sharding.shard import Elsewhere
 from rayraft.testing import Sandbox
 from rayraft.testing.node import replica_execution_context
 from tests.client.test_waiting_methods import until_waiting
@@ -186,3 +187,15 @@ def test_a_result_skips_an_older_call_that_was_cancelled(buffer):
     with pytest.raises(rayraft.CommandTimeout, match="was cancelled"):
         older.result()
     until_waiting(buffer, 0)
+
+
+def test_a_call_moves_to_another_shard_only_after_an_older_one_that_is_in_flight(buffer):
+    room = client_of(buffer).waiting_room
+    older, newer = buffer.take.remote(), buffer.take.remote()
+    until_waiting(buffer, 2)
+    with replica_execution_context(), room._lock:
+        room._send(older._call, None)  # as after a wakeup
+        room._end_parked_calls(Elsewhere())
+        assert not room._moving
+    buffer.put("a", "b")
+    assert rayraft.get([older, newer]) == ["a", "b"]

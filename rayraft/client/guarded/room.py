@@ -341,8 +341,15 @@ class WaitingRoom:
 
     def _end_parked_calls(self, error: BaseException) -> None:
         self._client.leave_waiting_lines()
-        for call in [call for call in self._calls.values() if call.attempt is None]:
-            self._end(call, error)
+        lines_with_attempts: set[object] = set()
+        for call in [*self._calls.values()]:
+            line = self._lines[call.line]
+            if call.attempt is not None:
+                lines_with_attempts.add(call.line)
+            elif not (isinstance(error, Elsewhere) and call.line in lines_with_attempts):
+                self._end(call, error)
+            elif call not in line.refused:  # it would reach the new shard before an older call, so it moves after that
+                line.unsent[call] = None
         self._cancel_poll()
         self._roster = Roster(secrets.randbits(63))
 
