@@ -350,6 +350,27 @@ def wrap_async_methods(wrap: Callable[[Any], Any]) -> None:
 
 
 @_private_api
+def wrap_serve_responses(wrap: Callable[[Any], Any]) -> None:
+    """Give each HTTP request of a Serve replica ``wrap(send)`` in place of its ASGI function ``send``."""
+    from ray.serve._private import replica
+
+    handle_request = replica.UserCallableWrapper._call_http_entrypoint
+    if getattr(handle_request, "hook", None) is wrap:
+        return
+    signature = inspect.signature(handle_request)
+    send = signature.parameters["send"].name
+
+    @functools.wraps(handle_request)
+    def handle_wrapped(*args: Any, **kwargs: Any) -> Any:
+        bound = signature.bind(*args, **kwargs)
+        bound.arguments[send] = wrap(bound.arguments[send])
+        return handle_request(*bound.args, **bound.kwargs)
+
+    handle_wrapped.hook = wrap  # type: ignore[attr-defined]
+    replica.UserCallableWrapper._call_http_entrypoint = handle_wrapped
+
+
+@_private_api
 def is_asyncio_actor() -> bool:
     worker = _connected_worker()  # None if the task has called `ray.shutdown`
     return worker is not None and bool(worker.core_worker.current_actor_is_asyncio())

@@ -10,9 +10,11 @@ import contextlib
 import functools
 import logging
 import signal
+import sys
 import threading
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
+from http import HTTPStatus
 from typing import Any
 
 import ray
@@ -31,6 +33,7 @@ from rayraft.ray.context import record_ray_shutdown
 from rayraft.util.per_process import PerProcess, current_process
 
 log = logging.getLogger("rayraft")
+AsgiSend = Callable[[Mapping[str, Any]], Awaitable[None]]
 RAY_POLL_SECONDS = 0.2
 EXIT_WITHOUT_RAY_SECONDS = 3
 UNREACHABLE_SECONDS = 3.0  # how long a hook waits for a Ray Client server that does not respond
@@ -103,6 +106,8 @@ def install_drain_hooks() -> None:
     if private.is_ray_worker():  # a worker is killed before `atexit` handlers run
         unawaited.is_recording = True
         private.wrap_async_methods(_run_async_method)
+        if "ray.serve" in sys.modules:
+            private.wrap_serve_responses(_respond_after_commands)
         private.call_around_tasks(_at_task_start, _at_task_end)
         install_cancellation_check()
         return
@@ -177,8 +182,30 @@ async def _run_async_method(method: Awaitable[Any]) -> Any:
         return await method
     finally:
         work.is_running = False
-        if packets := commands_left_by(work):
-            await run_in_thread(functools.partial(wait_for_replies, packets, TASK_END))
+        await _wait_for_commands(work, TASK_END)
+
+
+async def _wait_for_commands(work: Work, event: str) -> None:
+    if packets := commands_left_by(work):
+        await run_in_thread(functools.partial(wait_for_replies, packets, event))
+
+
+def _respond_after_commands(send: AsgiSend) -> AsgiSend:
+    """Make a response wait for its request's commands. A stream waits only at its end."""
+
+    async def send_after_commands(message: Mapping[str, Any]) -> None:
+        if _may_complete_response(message):
+            await _wait_for_commands(unawaited.current_work(), "this response")
+        await send(message)
+
+    return send_after_commands
+
+
+def _may_complete_response(message: Mapping[str, Any]) -> bool:
+    if message["type"] == "http.response.start":
+        has_length = any(name.lower() == b"content-length" for name, _ in message.get("headers", ()))
+        return has_length or message["status"] in (HTTPStatus.NO_CONTENT, HTTPStatus.NOT_MODIFIED)
+    return bool(message["type"] == "http.response.body" and not message.get("more_body"))
 
 
 def raise_if_cancelled() -> bool:

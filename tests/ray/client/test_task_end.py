@@ -70,6 +70,39 @@ def test_async_method_waits_for_the_commands_of_its_tasks_while_other_methods_re
     asyncio.run(main())
 
 
+@pytest.mark.parametrize(
+    ("headers", "sent_early"), [([(b"content-length", b"2")], 0), ([], 2)], ids=["whole", "streamed"]
+)
+def test_serve_response_waits_for_the_commands_of_its_request(
+    s: Scenario, monkeypatch: pytest.MonkeyPatch, headers: list[tuple[bytes, bytes]], sent_early: int
+) -> None:
+    sent: list[object] = []
+
+    class UserCallableWrapper:
+        async def _call_http_entrypoint(self, scope: object, send: exit_hooks.AsgiSend) -> None:
+            s.note("command")
+            await send({"type": "http.response.start", "status": 200, "headers": headers})
+            await send({"type": "http.response.body", "body": b"o", "more_body": True})
+            await send({"type": "http.response.body", "body": b"k"})
+
+    async def send(message: object) -> None:
+        sent.append(message)
+
+    async def main() -> None:
+        request = UserCallableWrapper()._call_http_entrypoint({}, send)
+        method = asyncio.create_task(exit_hooks._run_async_method(request))
+        command = await asyncio.to_thread(s.next)
+        assert len(sent) == sent_early
+        command.ok()
+        await method
+
+    replica = SimpleNamespace(UserCallableWrapper=UserCallableWrapper)
+    monkeypatch.setitem(sys.modules, "ray.serve._private", SimpleNamespace(replica=replica))
+    private.wrap_serve_responses(exit_hooks._respond_after_commands)
+    asyncio.run(main())
+    assert len(sent) == 3
+
+
 def test_uwsgi_keeps_the_hook_of_the_application(monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[str] = []
     uwsgi = SimpleNamespace(after_req_hook=lambda: calls.append("theirs"))
