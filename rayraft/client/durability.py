@@ -76,11 +76,11 @@ class ArchivedEndpoints:
 
 
 class ArchivedClient(Client):
-    """A client with its own session on its parent's links, so that ordinary calls never queue behind its calls.
+    """A client with its own session on its parent's links, so that other callers never queue behind its calls.
 
     1. It closes with its parent, which stays open while this client has pending calls.
     2. It shares its parent's lock, so either client may call the other.
-    3. Its queries also wait for their callers' commands in the parent.
+    3. A caller that switches between the two clients first waits for its calls in the other (``other_level``).
     """
 
     def __init__(self, parent: Client) -> None:
@@ -88,7 +88,8 @@ class ArchivedClient(Client):
         config = replace(config, window=max(config.window, min(MIN_WINDOW, config.max_window)))
         super().__init__(ArchivedEndpoints(parent.endpoints), config, parent.session.clock, lock=parent.lock)
         self._parent, self.on_unreachable = parent, parent.on_unreachable
-        self.query_order.follow(parent.query_order)
+        self.other_level = parent
+        parent.other_level = self
         self._close_reason, self.backlog.new_call_error = parent._close_reason, parent.backlog.new_call_error
 
     def _replacement(self, timeout_s: float, owner: CallOwner | None) -> Client:

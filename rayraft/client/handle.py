@@ -165,8 +165,8 @@ class Handle:
         - ``"quorum"`` (the default): once a majority of the nodes has the command on disk.
         - ``"archive"``: once the group's archive also contains everything that the reply reflects, so the effect
           survives the loss of the whole cluster. This also applies to queries and watches, and to the locks, queues
-          and workflows that use the handle. Calls raise BadConfiguration if the group has no archive. Commands are
-          not ordered across levels, and a ``"quorum"`` query does not wait for ``"archive"`` commands.
+          and workflows that use the handle. Calls raise BadConfiguration if the group has no archive. To keep its
+          order, a caller that switches levels blocks until its earlier ``.remote`` calls have replies.
 
         Args:
             timeout: The timeout for each call, in seconds.
@@ -568,11 +568,18 @@ class Method:
     def _accepts_keys(self) -> bool:
         return accepts_keys(Handle(*self._settings))
 
+    def _follow_earlier_queries(self) -> None:
+        """Keep a redirected command behind the queries that its caller sent before the group was sharded."""
+        *_, reads, _ = self._send_parameters
+        if reads is None:
+            self._settings.wait_for_queries()
+
     def _redirected(self) -> Method:
         """Return the method that takes this one's calls. Raise Elsewhere for a shard, whose router handles that."""
         if not self._can_redirect:
             raise Elsewhere
         client = self._settings.client()
+        self._follow_earlier_queries()
         target = self._target
         if target is not None:
             target_client, method = target
@@ -598,8 +605,7 @@ class Method:
         If too many calls are pending, block until there is capacity, and raise Overloaded if the deadline passes first.
         Raise BadCall if an argument cannot be serialized or is too large, and ClientClosed if the handle was closed.
 
-        A process or Ray task does not exit until its commands have completed or timed out. Methods of an asyncio actor
-        run concurrently and do not wait for this, so await the results there.
+        A process, Ray task or actor method does not end until its commands have completed or timed out.
         """
         if workflow_scope() is not None:  # a workflow makes the call itself, so that it can record it
             workflow = caller_interceptor()
@@ -735,6 +741,7 @@ class WaitingMethod(Method):
         sharded = self._settings.redirected()
         if sharded is None:
             raise BadCall(WRONG_SHARD_MESSAGE)
+        self._follow_earlier_queries()
         sharded_method = cast(WaitingMethod, sharded._method(self._name))
         return sharded_method._locate(args, kwargs)
 

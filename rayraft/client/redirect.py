@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from rayraft.client.durability import QUORUM
+from rayraft.client.requests.ordering import earlier_queries, tracked_queries, wait_for_earlier_calls
 from rayraft.machine.sharding.shard import Elsewhere
 
 if TYPE_CHECKING:
@@ -49,6 +50,12 @@ class HandleSettings(NamedTuple):
     def client(self) -> Client:
         """Return the client that has the `Redirect`, if there is one. Raise ClientClosed."""
         return self.access.with_durability(QUORUM).client(self.timeout_s)[0]
+
+    def wait_for_queries(self) -> None:
+        """Block until the caller's queries from before the sharding cannot see its next command."""
+        client = self.access.current_client
+        if tracked_queries() and client is not None:
+            wait_for_earlier_calls(earlier_queries(client.query_order.scope), self.timeout_s, client.node_errors)
 
     def redirected(self) -> Handle | None:
         """Return the sharded handle that takes these calls, or None if the group has rejected none."""

@@ -6,10 +6,12 @@ import asyncio
 import contextlib
 import itertools
 import sys
+import threading
 import time
 import weakref
 from asyncio import _get_running_loop as running_loop
 from collections.abc import Callable, Generator, Mapping, Sequence
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from types import TracebackType
@@ -40,8 +42,8 @@ from rayraft.client.interception import caller_interceptor, workflow_scope
 from rayraft.client.redirect import SplittableCall
 from rayraft.client.requests.backlog import check_batch_size
 from rayraft.client.results import Packet, Result, is_retrieved, unlogged
-from rayraft.errors import BadCall, CommandFailed, CommandTimeout
-from rayraft.machine.calls import encode_call
+from rayraft.errors import BadCall, CommandFailed, CommandTimeout, RayraftError
+from rayraft.machine.calls import Raised, encode_call
 from rayraft.machine.pickling.arguments import SealedArguments
 from rayraft.machine.sharding.routes import Route, hash_tag, lookup_by_key_slot, slot_for_key
 from rayraft.machine.sharding.routing_table import SLOT_IN_TRANSIT, Table, decode_table, encode_table
@@ -52,6 +54,8 @@ from rayraft.util.per_process import per_process_lock
 from rayraft.versions import stored_with
 
 _COMMON_TAG_HINT = "give them a common {tag}"
+# The caller's ``.remote`` queries to all shards that a reshard may still refuse. Tasks share the tuple.
+_open_queries: ContextVar[tuple[weakref.ref[AllShardsResult], ...]] = ContextVar("rayraft_open_queries", default=())
 
 
 def not_atomic_error(operation: str, groups: int) -> BadCall:
@@ -237,13 +241,14 @@ def _rebuild(
 class ShardedMethod:
     """One command or query of a `ShardedHandle`."""
 
-    __slots__ = ("_chunked", "_handle", "_key_position", "_methods", "_name", "_route", "_router")
+    __slots__ = ("_chunked", "_handle", "_is_command", "_key_position", "_methods", "_name", "_route", "_router")
 
     def __init__(self, handle: ShardedHandle, name: str) -> None:
         self._handle, self._name, self._router = handle, name, handle._router
         getattr(handle._shard_handle(self._router.routing, 0), name)  # raises AttributeError
         self._route = route = handle._sharded_object.routes[name]
         self._key_position = route.parameters.index(route.key) if route.key else sys.maxsize  # the position of the key
+        self._is_command = name in handle._sharded_object.commands
         self._chunked = handle._chunked or name in handle._sharded_object.queries
         self._methods: dict[int, tuple[Routing, Method]] = {}  # by shard, with the routing it is valid for
 
@@ -266,6 +271,8 @@ class ShardedMethod:
         """Send the call and return its `Result` without waiting. A call to several shards returns `MergedResult`."""
         if workflow_scope() is not None and (workflow := caller_interceptor()):
             return workflow.send_method(self, group_of(self._handle), args, kwargs)
+        if _open_queries.get() and self._is_command:
+            settle_queries(self._router)
         if self._key_position >= len(args):
             return self._send_with_retry(args, kwargs)
         while True:
@@ -341,6 +348,8 @@ class ShardedMethod:
             reject_await(sys._getframe(1), self._name)
         if workflow_scope() is not None and (workflow := caller_interceptor()):
             return workflow.call_method(self, group_of(self._handle), args, kwargs)
+        if _open_queries.get() and self._is_command:
+            settle_queries(self._router)
         if self._key_position >= len(args):
             return self._send_with_retry(args, kwargs, waits=True).result()
         while True:
@@ -377,14 +386,19 @@ class ShardedWaitingMethod(ShardedMethod):
     def remote(self, *args: Any, **kwargs: Any) -> Any:
         if workflow_scope() is not None and (workflow := caller_interceptor()):
             return workflow.send_method(self, group_of(self._handle), args, kwargs)
-        return start_waiting_call(self._locate, args, kwargs)
+        return self._start(args, kwargs)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         if running_loop() is not None:
             reject_await(sys._getframe(1), self._name)
         if workflow_scope() is not None and (workflow := caller_interceptor()):
             return workflow.call_method(self, group_of(self._handle), args, kwargs)
-        return start_waiting_call(self._locate, args, kwargs)._block()
+        return self._start(args, kwargs)._block()
+
+    def _start(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        if self._is_command:
+            settle_queries(self._router)
+        return start_waiting_call(self._locate, args, kwargs)
 
 
 class MergedResult:
@@ -442,10 +456,21 @@ class AllShardsResult(MergedResult):
     No key may be missing from the results or appear twice. The call therefore specifies the latest move that each shard
     must have seen, and is retried if any shard's latest move differs. A command is retried only within a blocking
     call: otherwise it could run after its caller's later commands, or once for each waiter. It is sent under a hold
-    (`rayraft.sharding.broadcast_fence`), so no shard refuses it unless it outlasts its timeout.
+    (`rayraft.sharding.broadcast_fence`), so no shard refuses it unless it outlasts its timeout. A query is retried
+    until its caller's next command, which waits for it (`settle_queries`).
     """
 
-    __slots__ = ("_args", "_encoded", "_kwargs", "_may_retry", "_method", "_retries_end")
+    __slots__ = (
+        "__weakref__",
+        "_args",
+        "_deadline",
+        "_encoded",
+        "_kwargs",
+        "_may_retry",
+        "_method",
+        "_retries_end",
+        "_retrying",
+    )
     _mergeable_errors = (Elsewhere,)
 
     def __init__(
@@ -455,8 +480,12 @@ class AllShardsResult(MergedResult):
         self._retries_end: float | None = None
         self._may_retry = waits or not self._needs_hold
         timeout_s = timeout_of(method._handle)
+        self._retrying = threading.Lock()
+        self._deadline = time.monotonic() + timeout_s  # of the latest attempt
         may_have_moves = self._needs_hold or (self._is_command and method._router.table.version)
         super().__init__(self._send_between_moves(timeout_s) if may_have_moves else self._send(), self._merge_results)
+        if not (waits or self._is_command):
+            _open_queries.set((*itertools.dropwhile(_is_closed, _open_queries.get()), weakref.ref(self)))
 
     @property
     def _needs_hold(self) -> bool:
@@ -464,7 +493,7 @@ class AllShardsResult(MergedResult):
 
     @property
     def _is_command(self) -> bool:
-        return self._method._name in self._method._handle._sharded_object.commands
+        return self._method._is_command
 
     def _send(self) -> list[Result]:
         method, router = self._method, self._method._router
@@ -503,7 +532,30 @@ class AllShardsResult(MergedResult):
             )
         raise Elsewhere
 
-    def _retry(self, wait_s: float | None = None) -> None:
+    def _is_settled(self) -> bool:
+        """Return whether the call will not be sent again."""
+        results = self._results
+        return not self._may_retry or all(result.done() and not _is_refused(result) for result in results)
+
+    def _settle(self) -> None:
+        """Wait and retry until the query has its answers or has timed out, and leave its outcome to `result`."""
+        with contextlib.suppress(RayraftError):  # raised by a retry, so `result` reports that the query was refused
+            while self._may_retry:
+                results = self._results
+                for result in results:
+                    result._packet.wait(max(0.0, self._deadline - time.monotonic()), result._position)
+                if not any(result.done() and _is_refused(result) for result in results):
+                    break
+                self._retry(results)
+        self._may_retry = False
+
+    def _retry(self, refused: Sequence[Result], wait_s: float | None = None) -> None:
+        """Replace the results ``refused``, unless another thread has done so."""
+        with self._retrying:
+            if self._results is refused:
+                self._send_again(wait_s)
+
+    def _send_again(self, wait_s: float | None) -> None:
         if not self._may_retry:
             self._method._router.wake()
             raise CommandTimeout(
@@ -521,6 +573,7 @@ class AllShardsResult(MergedResult):
             )
         self._method._router.broadcast_fence.stop_sharing()
         self._results = self._send_between_moves(timeout_s if wait_s is None else wait_s)
+        self._deadline = time.monotonic() + timeout_s
 
     def _send_between_moves(self, timeout_s: float) -> list[Result]:
         router = self._method._router
@@ -540,17 +593,43 @@ class AllShardsResult(MergedResult):
     def result(self, timeout: Duration | None = None) -> Any:
         """Wait for all shards and return their merged results, or raise the first shard's error."""
         while True:
+            results = self._results
             try:
                 return super().result(timeout)
             except Elsewhere:
-                self._retry(to_seconds(timeout))
+                self._retry(results, to_seconds(timeout))
 
     def __await__(self) -> Generator[Any, None, Any]:
         while True:
+            results = self._results
             try:
                 return (yield from super().__await__())
             except Elsewhere:
-                yield from asyncio.to_thread(self._retry).__await__()
+                yield from asyncio.to_thread(self._retry, results).__await__()
+
+
+def _is_refused(result: Result) -> bool:
+    """Return whether a shard refused a completed call because of a move. The call's own error stays unretrieved."""
+    packet = result._packet
+    if packet.error is not None or result._position in packet.aborted:
+        return isinstance(packet.error, Elsewhere)
+    with contextlib.suppress(Exception):  # `result` raises it again
+        outcome = packet.results()[result._position]
+        return type(outcome) is Raised and isinstance(outcome.error(), Elsewhere)
+    return False
+
+
+def _is_closed(reference: weakref.ref[AllShardsResult]) -> bool:
+    query = reference()
+    return query is None or query._is_settled()
+
+
+def settle_queries(router: Router) -> None:
+    """Wait for the caller's queries to all shards of an object. A later retry would see the caller's next command."""
+    for reference in _open_queries.get():
+        if (query := reference()) is not None and query._method._router is router:
+            query._settle()
+    _open_queries.set(tuple(itertools.filterfalse(_is_closed, _open_queries.get())))
 
 
 class ShardedBatch:
@@ -583,6 +662,7 @@ class ShardedBatch:
             self._values()  # raises the first exception
 
     def _send_and_wait(self) -> None:
+        settle_queries(self._handle._router)
         if len(self._batches) > 1 and not self._handle._chunked:
             if self._unrouted or self._handle._router.is_outdated(self._routing):
                 self._send_as_one()

@@ -19,7 +19,7 @@ from rayraft.client.requests.node_errors import NodeFailureReason
 from rayraft.client.results import Packet, Reply
 from rayraft.errors import BadCall, ClientClosed, RayraftError
 from rayraft.machine.calls import Raised, freeze_result
-from rayraft.sharding.handle import ShardedHandle, ShardedMethod, ShardedObject, router_of
+from rayraft.sharding.handle import ShardedHandle, ShardedMethod, ShardedObject, router_of, settle_queries
 from rayraft.sharding.router import BROADCAST_IN_BATCH_MESSAGE, RejectedCalls, Routing, decode_user_call
 from rayraft.util.backoff import Backoff
 
@@ -82,6 +82,8 @@ class ShardRedirect:
 
     def send_batch(self, client: Client, settings: HandleSettings, packet: Packet) -> None:
         sharded = self.handle(client, settings)
+        settings.wait_for_queries()
+        settle_queries(router_of(sharded))
         packet.close()
         _reroute(sharded, router_of(sharded).unpack_rejected(None, packet, settings.access.durability, client))
 
@@ -111,8 +113,10 @@ class ShardRedirect:
         # A call to all shards may wait for the whole reshard, so it holds up other calls only if their order matters.
         now: list[RejectedCalls] = []
         later: list[RejectedCalls] = []
-        for one in rejected:
-            (now if one.slots is not None or (is_ordered and one.reads is None) else later).append(one)
+        last_command = max((position for position, one in enumerate(rejected) if one.reads is None), default=0)
+        for position, one in enumerate(rejected):
+            keeps_place = is_ordered if one.reads is None else position < last_command  # that command waits for it
+            (now if one.slots is not None or keeps_place else later).append(one)
         _reroute(sharded, now)
         with client.lock:
             self._is_rerouted = True

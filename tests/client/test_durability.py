@@ -96,7 +96,7 @@ def test_pickle_of_a_default_handle_omits_the_durability_option(sandbox: Sandbox
 # --- replies ----------------------------------------------------------------------------------------------------------
 
 
-def test_stalled_archive_upload_delays_only_calls_with_archive_durability(sandbox: Sandbox) -> None:
+def test_stalled_archive_upload_delays_only_callers_with_archive_durability(sandbox: Sandbox) -> None:
     ordinary, kv, archive = start(sandbox, rayraft.KeyValue)
     kv.put("n", 0)
     archive.pause()
@@ -104,11 +104,39 @@ def test_stalled_archive_upload_delays_only_calls_with_archive_durability(sandbo
     read = Context().run(kv.get.remote, "n")  # as another caller
     archive.wait_until_holding(ArchivedCall.COMMAND)
     archive.wait_until_holding(ArchivedCall.QUERY)
-    assert ordinary.increment("other") == 1
+    assert Context().run(ordinary.increment, "other") == 1
     assert not any(result.done() for result in (*results, read))
     archive.resume()
     assert [result.result() for result in results] == [*range(1, 1001)]
     assert len(archive.archived_requests) < 12
+
+
+def put_in_batch(kv: Any) -> None:
+    with kv.batch() as batch:
+        batch.put("n", 2)
+
+
+@pytest.mark.parametrize(
+    "later", [lambda kv: kv.put("n", 2), lambda kv: kv.put.remote("n", 2), put_in_batch, lambda kv: kv.get("n")]
+)
+def test_a_call_does_not_overtake_its_callers_command_with_archive_durability(sandbox: Sandbox, later: Any) -> None:
+    ordinary, kv, archive = start(sandbox, rayraft.KeyValue)
+    ordinary.put("n", 0)
+    kv.get("n")
+    archive.pause()
+    kv.put.remote("n", 1)
+    with pytest.raises(CommandTimeout, match="This call was not sent") as raised:
+        later(ordinary.options(timeout=0.01))
+    assert raised.value.outcome_known
+    archive.resume()
+    assert ordinary.get("n") == 1
+
+
+def test_calls_that_alternate_between_durability_levels_keep_their_order(sandbox: Sandbox) -> None:
+    ordinary, kv, _ = start(sandbox, rayraft.KeyValue)
+    levels = [kv, kv, kv, ordinary, ordinary] * 10
+    results = [(kv.get.remote("n", 0), level.increment.remote("n")) for level in levels]
+    assert [tuple(rayraft.get([*pair])) for pair in results] == [(count, count + 1) for count in range(len(levels))]
 
 
 def test_calls_with_archive_durability_raise_until_archiving_is_enabled(sandbox: Sandbox) -> None:
@@ -273,7 +301,7 @@ def test_lock_release_does_not_block_during_an_archive_outage(sandbox: Sandbox) 
         coord.withdraw.remote("nobody#1")
     until(lambda: client.node_errors.reasons)
     held.release()
-    assert rayraft.Lock(ordinary, "l").acquire(timeout=WAIT_TIMEOUT)
+    assert Context().run(rayraft.Lock(ordinary, "l").acquire, timeout=WAIT_TIMEOUT)
 
 
 def test_lock_acquire_raises_while_archiving_is_off_and_works_once_it_is_on(sandbox: Sandbox) -> None:

@@ -177,6 +177,22 @@ def test_blocking_call_resends_a_refused_command(diary: Spread, stale: Any) -> N
     assert (stale.sign(), notes(diary)) == (len(PEOPLE), {(0, -1)})
 
 
+def note_in_batch(kv: Any) -> None:
+    with kv.batch() as batch:
+        batch.note("newcomer", 1)
+
+
+@pytest.mark.parametrize(
+    "later", [lambda kv: kv.note("newcomer", 1), lambda kv: kv.note.remote("newcomer", 1).result(), note_in_batch]
+)
+def test_refused_query_does_not_see_its_callers_later_command(diary: Spread, later: Any) -> None:
+    kv = diary.handle()
+    diary.reshard(3)
+    count = kv.count.remote()
+    later(kv)
+    assert (count.result(), kv.count()) == (len(PEOPLE), len(PEOPLE) + 1)
+
+
 def test_refused_query_continues_after_a_short_wait(diary: Spread) -> None:
     reshard_until(diary, 1, DECIDE_MOVE)
     until((count := diary.handle().options(timeout=HANG_TIMEOUT).count.remote()).done)

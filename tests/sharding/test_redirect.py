@@ -105,6 +105,19 @@ def test_broadcast_in_flight_keeps_its_place(diary: Spread) -> None:
     assert kv.read_all(PEOPLE) == {who: [0, 1, -1, 2] for who in PEOPLE}
 
 
+@pytest.mark.parametrize("is_redirected", [False, True])
+def test_query_to_all_shards_does_not_see_its_callers_later_command(diary: Spread, is_redirected: bool) -> None:
+    kv = unaware(diary)
+    with diary.groups[0]._news:  # holds up the network
+        count = kv.count.remote()
+        if not is_redirected:
+            kv.note.remote("newcomer", 1)
+    if is_redirected:
+        until(lambda: client_of(kv).has_lost_keys)
+        kv.note.remote("newcomer", 1)
+    assert (count.result(), kv.count()) == (len(PEOPLE), len(PEOPLE) + 1)
+
+
 @pytest.mark.parametrize("learns_first", [False, True])
 @pytest.mark.parametrize("chunked", [False, True])
 def test_open_batch_is_split_only_if_chunked(diary: Spread, chunked: bool, learns_first: bool) -> None:

@@ -86,7 +86,7 @@ def test_router_of_a_dropped_handle_stops_when_its_calls_have_expired(diary: Spr
     del handle
     gc.collect()
     assert_stops(thread)
-    assert pending.done()
+    until(pending.done, "the call to fail")  # the shard's client may close first, on its own thread
     with pytest.raises((ClientClosed, CommandTimeout)):  # the latter if it expired before the router took it
         pending.result()
 

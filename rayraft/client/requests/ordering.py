@@ -6,7 +6,7 @@ its creator, so `asyncio.gather` and `asyncio.wait_for` keep the order, but sibl
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextvars import ContextVar
 from time import monotonic
 from types import MappingProxyType
@@ -18,6 +18,7 @@ from msgspec import Struct
 from rayraft.client.process import unawaited
 from rayraft.client.reads import Reads
 from rayraft.client.requests.lane import CallLane
+from rayraft.client.requests.node_errors import NodeErrors
 from rayraft.client.results import Packet
 from rayraft.machine.wire.requests import Consistency
 
@@ -63,15 +64,15 @@ def track_query(packet: Packet, scope: object) -> None:
     _queries.set(updated)
 
 
-def earlier_queries(scopes: Collection[object]) -> list[Packet]:
-    """Return the caller's pending queries in these clients. One without a reply fails soon after its deadline."""
+def earlier_queries(scope: object) -> list[Packet]:
+    """Return the caller's pending queries in one client. One without a reply fails soon after its deadline."""
     pending = _without_completed(tracked_queries())
     _queries.set(pending)
-    return [packet for key, scope in pending.items() if scope in scopes and (packet := key()) is not None]
+    return [packet for key, own in pending.items() if own is scope and (packet := key()) is not None]
 
 
-def earlier_commands(scopes: Collection[object]) -> list[Packet]:
-    """Return the caller's pending commands in these clients.
+def earlier_commands(scope: object) -> list[Packet]:
+    """Return the caller's pending commands in one client.
 
     Commands that have timed out are left out. Otherwise a group that refuses writes would block the caller's reads.
     """
@@ -80,8 +81,26 @@ def earlier_commands(scopes: Collection[object]) -> list[Packet]:
     return [
         packet
         for key, own in pending.items()
-        if own.scope in scopes and now < own.timeout_at and (packet := key()) is not None
+        if own.scope is scope and now < own.timeout_at and (packet := key()) is not None
     ]
+
+
+def wait_for_earlier_calls(packets: Iterable[Packet], timeout_s: float, node_errors: NodeErrors) -> None:
+    """Block until calls in another client have completed or timed out. Raise CommandTimeout after ``timeout_s``.
+
+    Holding the next call in its own client instead would also hold up other callers, and would not survive a reshard.
+    """
+    deadline = monotonic() + timeout_s
+    for packet in packets:
+        own = tracked_commands().get(ref(packet))
+        timeout_at = packet.deadline if own is None else own.timeout_at
+        is_done = packet.wait(max(0.0, min(deadline, timeout_at) - monotonic()))
+        if not is_done and deadline < timeout_at:
+            raise node_errors.timeout_error(
+                f"the caller's earlier .remote calls had no reply within {timeout_s:g} s",
+                "This call was not sent. Send it again, or from another thread if it need not follow them",
+                outcome_known=True,
+            )
 
 
 def _without_completed(pending: Mapping[ref[Packet], Tracked]) -> dict[ref[Packet], Tracked]:
@@ -95,26 +114,31 @@ class QueryOrder:
     """
 
     def __init__(self) -> None:
-        self.scopes: tuple[object, ...] = (object(),)  # the clients whose commands precede queries, this one first
-        self.wakeups: set[Callable[[], None]] = set()  # `ClientThread.wake` of each of these that holds queries
+        self.scope = object()  # identifies the client in its callers' contexts, without keeping it alive
+        self.wakeups: set[Callable[[], None]] = set()  # `ClientThread.wake`, while the client holds calls
         self.rerouted_commands: list[Packet] = []  # from other shards; all queries wait for them
         self.rerouted_queries: list[Packet] = []  # from other shards; the next command waits for them
 
-    def follow(self, other: QueryOrder) -> None:
-        """Make calls also wait for their callers' calls in another client."""
-        self.scopes, self.wakeups = self.scopes + other.scopes, other.wakeups
+    def calls_before(self, reads: Reads | None) -> list[Packet]:
+        """Return the pending calls that the caller's next query, or command if ``reads`` is None, must follow."""
+        if reads is not None:
+            return self.commands_before(reads)
+        return earlier_commands(self.scope) + self.rerouted_commands + self.queries_before()
+
+    def queries_before(self) -> list[Packet]:
+        """Return the queries that must not see the caller's next command."""
+        return earlier_queries(self.scope) + [packet for packet in self.rerouted_queries if not packet.done]
 
     def commands_before(self, reads: Reads) -> list[Packet]:
         """Return the commands that the caller's next query must see."""
         if reads.consistency is Consistency.STALE:
             return []
         self.rerouted_commands = [packet for packet in self.rerouted_commands if not packet.done]
-        return earlier_commands(self.scopes) + self.rerouted_commands
+        return earlier_commands(self.scope) + self.rerouted_commands
 
     def hold_next_command(self, lane: CallLane, wake: Callable[[], None]) -> None:
         """Make the next command in ``lane`` wait for the queries that must not see it."""
-        rerouted = [packet for packet in self.rerouted_queries if not packet.done]
-        if lane.hold_next_command(earlier_queries(self.scopes) + rerouted):
+        if lane.hold_next_command(self.queries_before()):
             wake()  # the client thread does not know about this packet yet
         self.rerouted_queries = []  # later commands are behind this one
 

@@ -31,11 +31,11 @@ from rayraft.client.requests.lane import MAX_HELD_COMMAND_PACKETS, CallLane, Hel
 from rayraft.client.requests.node_errors import NodeErrors
 from rayraft.client.requests.ordering import (
     QueryOrder,
-    earlier_queries,
     track_command,
     track_query,
     tracked_commands,
     tracked_queries,
+    wait_for_earlier_calls,
 )
 from rayraft.client.requests.sender import RequestSender
 from rayraft.client.requests.session import ClientSession
@@ -85,6 +85,7 @@ class Pipeline(ABC):
         self.backlog = Backlog(config, self.node_errors, lock)
         self.session = ClientSession(self.backlog.commands, clock)
         self.query_order = QueryOrder()
+        self.other_level: Pipeline | None = None  # the client for the same handles at the other ``durability``
         self.thread = ClientThread(lock, self._run_due_work, after_callback=self.query_order.wake_clients)
         self.sender = RequestSender(
             endpoints,
@@ -171,6 +172,8 @@ class Pipeline(ABC):
             reject_in_signal_handler()
             if is_in_finalizer():
                 return self._send_from_finalizer(call, timeout_s, reads, waits=waits)
+        elif self.other_level is not None:
+            self.other_level.wait_for_own_calls(reads, timeout_s)
         with self.lock:
             if reads is None and (tracked_queries() or self.query_order.rerouted_queries):
                 self._wait_for_fewer_held_commands(timeout_s)
@@ -195,8 +198,7 @@ class Pipeline(ABC):
                         self.query_order.hold_next_command(lane, self.thread.wake)
                         packet = lane.current_packet
                     if not waits:  # the caller's later queries must see this command
-                        own_scope = self.query_order.scopes[0]
-                        track_command(packet, own_scope, timeout_s)
+                        track_command(packet, self.query_order.scope, timeout_s)
                 else:
                     # A quick check for pending commands: the caller's own, or those rerouted from other shards.
                     if tracked_commands() or self.query_order.rerouted_commands:
@@ -204,7 +206,7 @@ class Pipeline(ABC):
                         if commands:
                             packet = lane.packet_behind(commands, config)
                     if not waits and ref(packet) not in tracked_queries():
-                        track_query(packet, self.query_order.scopes[0])
+                        track_query(packet, self.query_order.scope)
                     if packet is not lane.current_packet:
                         return self._hold_query(packet, call, timeout_s, owner)
                 result = packet.add(call, timeout_s, owner)
@@ -264,6 +266,8 @@ class Pipeline(ABC):
                 packet.mark_retrieved()
                 packet.fail(error)
                 raise
+        if self.other_level is not None:
+            self.other_level.wait_for_own_calls(None, timeout_s)
         with self.lock:
             self.backlog.admit(packet.size, timeout_s, owner)
             if self.thread.started is None:
@@ -296,6 +300,12 @@ class Pipeline(ABC):
         except BaseException:  # Ctrl-C
             self.sender.repair_after_interrupt()
             raise
+
+    def wait_for_own_calls(self, reads: Reads | None, timeout_s: float) -> None:
+        """Block until the caller's next call, in another client, cannot overtake its calls in this one."""
+        with self.lock:
+            earlier = self.query_order.calls_before(reads)
+        wait_for_earlier_calls(earlier, timeout_s, self.node_errors)
 
     def _wait_for_fewer_held_commands(self, timeout_s: float) -> None:
         """Slow down a caller that alternates between queries and commands. Hold the lock. Raise Overloaded."""
@@ -340,6 +350,8 @@ class Pipeline(ABC):
         # The general path handles concurrent calls, a forked child, and a call from inside the client.
         if self.backlog.calls or not self.process.flag[0] or self.lock._is_owned():  # type: ignore[attr-defined]
             return self.send(call, timeout_s, reads, owner, waits=True).result()
+        if self.other_level is not None:
+            self.other_level.wait_for_own_calls(reads, timeout_s)
         now = monotonic()
         size = len(call)
         deadline = now + timeout_s
@@ -405,8 +417,6 @@ class Pipeline(ABC):
             first_sent_at = session.clock()
             if session.id == NEW_SESSION or first_sent_at - session.used_at > config.session_ttl / 2:
                 return None  # the session is not open yet, or may expire soon
-            if tracked_queries() and earlier_queries(self.query_order.scopes):
-                return None  # it must wait for the caller's queries in another client
             last_answered = number - 1  # no other call is pending
             send = self.endpoints.submit
             data = encode_request(session.id, number, last_answered, packet.calls)
