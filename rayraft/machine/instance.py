@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from dataclasses import replace
@@ -28,8 +29,10 @@ from rayraft.machine.code.classes import (
 )
 from rayraft.machine.code.global_state import GlobalState
 from rayraft.machine.code.purpose import Purpose
+from rayraft.machine.code.unsaved_items import UnsavedItems
 from rayraft.machine.code.used_classes import classes_in_state
 from rayraft.machine.code.variable_rollback import VariableCheckpoint
+from rayraft.machine.code.variables import VariableKey
 from rayraft.machine.disk.disk_dict import has_disk_dict_in_memory
 from rayraft.machine.disk.rows import RowStore, current_rows
 from rayraft.machine.disk.tables import loading_state
@@ -70,6 +73,7 @@ class Instance:
         self.services = Services(self.rows)
         self.is_blank = True
         self.obj: Any = None
+        self.constructor_threads: set[threading.Thread] = set()  # those that started while ``__init__`` ran
         self._initial_rows: list[bytes] | None = None
         self._class_state_by_class: dict[type, ClassState] = {}
         self._set_class(initial_class, NOT_UPGRADED)
@@ -100,9 +104,15 @@ class Instance:
         rolled_back_globals = self.global_state
         if overlay is None and not self.is_built_in and any(mark.atomic for mark in self.marks.values()):
             rolled_back_globals = GlobalState(cls, None)  # a test's snapshots omit them, but its rollbacks do not
-        self._rolled_back_variables = self.class_state.small_variables() + rolled_back_globals.small_variables()
+        self._rolled_back_variables = self.class_state.saved_variables() + rolled_back_globals.saved_variables()
+        variables = [] if self.is_built_in else self.class_state.variables() + self.global_state.variables()
+        self.unsaved_items = UnsavedItems(cls, overlay, variables, self.global_state.is_data)
         self.cls, self.loaded_class, self.last_upgrade = cls, loaded, upgraded
         self.services.argument_classes.bind(cls, loaded.names, lambda: classes_in_state(self.obj))
+
+    def changed_variables(self) -> dict[VariableKey, Any]:
+        """Return the class attributes and globals that a snapshot includes."""
+        return self.class_state.changed_attributes() | self.global_state.changed_values()
 
     def load_packed_class(self, packed: bytes) -> LoadedClass:
         with current_rows(None):  # a DiskDict in a global variable or a default is not part of the state
@@ -144,8 +154,10 @@ class Instance:
             return
         self.rows.kept.enable(not self.is_built_in)
         tracking = nullcontext() if self.is_built_in else self.services.generators.tracking()
+        earlier_threads = threading.enumerate()
         with APPLY_CONTEXT.during_init(), self.rows.writable(), tracking:
             self.obj = self.constructor()
+            self.constructor_threads = set(threading.enumerate()).difference(earlier_threads)
             self._move_disk_dicts_to_disk()
         self._initial_rows, self.is_blank = initial_row_digests(self.obj), False
         self._on_new_object()

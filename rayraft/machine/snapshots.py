@@ -16,6 +16,7 @@ import cloudpickle
 from rayraft.errors import BadConfiguration, ClassNotLoadable, RayraftError, StorageError
 from rayraft.machine.api.services import WithServices
 from rayraft.machine.api.timers import WithTimers
+from rayraft.machine.checks.constructor_threads import check_threads
 from rayraft.machine.code.class_state import WithClassState
 from rayraft.machine.code.classes import (
     LoadedClass,
@@ -24,6 +25,7 @@ from rayraft.machine.code.classes import (
 )
 from rayraft.machine.code.corrections import corrected_loading
 from rayraft.machine.code.migration import check_state_is_readable
+from rayraft.machine.code.unsaved_items import describe_unsaved
 from rayraft.machine.disk.rows import SavedRows
 from rayraft.machine.disk.tables import loading_state
 from rayraft.machine.instance import NOT_UPGRADED, Instance
@@ -78,8 +80,7 @@ class Snapshots:
         if instance.version:
             cloudpickle.dump(instance.last_upgrade, stream)
         try:
-            state, class_attributes = object_state(instance.obj), instance.class_state.changed_attributes()
-            class_attributes |= instance.global_state.changed_values()
+            state, class_attributes = object_state(instance.obj), instance.changed_variables()
             saved = WithClassState(class_attributes, state) if class_attributes else state
             losses = dump(instance.services.wrap_for_snapshot(saved), stream, [instance.obj])
         except (OSError, RayraftError, MemoryError):  # caused by the disk or memory, not by the state
@@ -88,6 +89,8 @@ class Snapshots:
             if is_recursion_error(error) and not has_deep_stack():  # the caller retries in `with_deep_stack`
                 raise
             raise TypeError(explain_pickle_error(instance.obj, error)) from error
+        if unsaved := instance.unsaved_items.changed_names(class_attributes.values()):
+            raise StateNotPreserved(describe_unsaved(instance.cls, unsaved))
         if problem := self._describe_lasting(losses, has_variables=bool(class_attributes)):
             raise StateNotPreserved(problem)
 
@@ -103,6 +106,9 @@ class Snapshots:
             raise BadConfiguration(explain_pickle_error(instance.obj, error)) from error
         if problem := describe_omissions(instance.obj) or self._describe_lasting(losses):
             raise BadConfiguration(problem)
+        if unsaved := instance.unsaved_items.changed_names(instance.changed_variables().values()):
+            raise BadConfiguration(describe_unsaved(instance.cls, unsaved))
+        check_threads(instance.constructor_threads, instance.obj)
         self.warnings = losses.warnings(instance.obj)
         for warning in self.warnings:
             log.warning("%s", warning)

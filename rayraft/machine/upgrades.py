@@ -32,8 +32,9 @@ from rayraft.machine.code.migration import (
 )
 from rayraft.machine.code.modules import unpack_sources
 from rayraft.machine.code.successors import StoredClasses, list_stored_classes
+from rayraft.machine.code.unsaved_items import describe_unsaved
 from rayraft.machine.code.used_classes import upgraded_argument_classes
-from rayraft.machine.code.variables import VariableKey
+from rayraft.machine.code.variables import VariableKey, one_per_attribute, variables_of
 from rayraft.machine.disk.rows import CURRENT, RowStore
 from rayraft.machine.instance import Instance
 from rayraft.machine.pickling.fidelity.losses import LossCounts, describe_losses, not_rebuilt
@@ -64,6 +65,7 @@ class Upgrades:
 
     def __init__(self, instance: Instance, mover: Mover) -> None:
         self._instance, self._mover = instance, mover
+        self._unsaved_names: list[str] = []  # from the latest `prepare`
 
     def apply(self, replaces: int, packed: bytes, recheck: bool = False) -> int:
         """Migrate the object to the class in ``packed`` and return the new version.
@@ -169,6 +171,8 @@ class Upgrades:
         instance = self._instance
         CURRENT.rows = instance.rows
         if not instance.is_blank:
+            with suppress(Exception):  # an upgrade must remain possible, whatever the variables hold
+                self._unsaved_names = instance.unsaved_items.changed_names(instance.changed_variables().values())
             with suppress(Exception):  # `pickled_state` finds another way, or reports it
                 return dump_with_losses(instance.obj)
         return self.pickled_state(new_class), Counter()
@@ -203,6 +207,7 @@ class Upgrades:
         with UserCall(), dry_run(), (rows := rows or instance.rows.scratch_copy()).writable():
             loaded = instance.load_packed_class(packed)
             is_migrated = self._has_migrated(self._rollout(packed))
+            self._check_unsaved_items(loaded)
             is_repeat = has_same_migration(instance.cls, loaded.cls)
             new, *_ = migrate(
                 instance.cls, state, loaded, rows.store_open_values, is_migrated=is_migrated, is_repeat=is_repeat
@@ -212,6 +217,17 @@ class Upgrades:
             check.check_scheduled_calls(self.pickled_timer_calls() if calls is None else calls)
             if not loaded.cls.__module__.startswith("rayraft."):
                 _check_losses(new, losses or Counter(), rows)
+
+    def _check_unsaved_items(self, loaded: LoadedClass) -> None:
+        """Refuse a class that still uses a variable whose changed items it would not get."""
+        if not self._unsaved_names:
+            return
+        variables = one_per_attribute(variables_of(loaded.cls, loaded.names.overlay).values())
+        used = {*dir(loaded.cls), *(variable.name for variable in variables)}
+        if lost := [name for name in self._unsaved_names if name in used]:
+            raise UpgradeFailed(
+                f"nothing was changed: {describe_unsaved(self._instance.cls, lost)}. That upgrade discards the items"
+            )
 
     def lost_classes(self, packed: bytes) -> list[str]:
         """Return the classes of stored objects whose modules were shipped with the old class, but not ``packed``."""

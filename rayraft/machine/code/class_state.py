@@ -7,13 +7,12 @@ snapshots include them.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from types import ModuleType
 from typing import Any, NamedTuple, TypeAlias
 
 import cloudpickle
 
-from rayraft.machine.code.variable_rollback import MAX_FIRST_VALUE_BYTES
 from rayraft.machine.code.variables import Variable, check_iterator
 from rayraft.machine.hashing.content import content_digest
 from rayraft.machine.pickling.by_value import pickle_with_visitor
@@ -63,11 +62,16 @@ class ClassState:
             and content_digest(value) != self._original_values[key].digest
         }
 
-    def small_variables(self) -> list[Variable]:
-        """Return the attributes that an atomic command rolls back."""
-        small = {key for key, each in self._original_values.items() if 0 < len(each.pickled) <= MAX_FIRST_VALUE_BYTES}
+    def variables(self) -> list[Variable]:
+        return self._variables_for({key for key, _ in _data_attributes(self._cls)})
+
+    def saved_variables(self) -> list[Variable]:
+        """Return the attributes whose original values can be saved, which an atomic command rolls back."""
+        return self._variables_for(self._original_values)
+
+    def _variables_for(self, keys: Container[ClassAttributeKey]) -> list[Variable]:
         attributes = (Variable(base, name) for base in self._cls.__mro__ for name in vars(base))
-        return [each for each in attributes if (each.holder.__qualname__, each.name) in small]
+        return [each for each in attributes if (each.holder.__qualname__, each.name) in keys]
 
     def check_iterators(self) -> None:
         for key, value in _data_attributes(self._cls):

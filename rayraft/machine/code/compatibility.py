@@ -30,10 +30,11 @@ from rayraft.machine.disk.keys import decode_key
 from rayraft.machine.disk.tables import StoredTable
 from rayraft.machine.disk.values import decode_record, is_pickle
 from rayraft.machine.pickling.by_value import pickle_with_visitor
+from rayraft.machine.pickling.fidelity.subclasses import PICKLING_HOOKS
 from rayraft.machine.pickling.locks import reduce_lock
 from rayraft.machine.pickling.recursion import dumping_state, with_deep_stack
 from rayraft.machine.pickling.unpickling import ShippedClasses, loads
-from rayraft.machine.wire.requests import RENAMED_FIELD_RULES, TIMER_RECHECK_RULES
+from rayraft.machine.wire.requests import PICKLING_RECHECK_RULES, RENAMED_FIELD_RULES, TIMER_RECHECK_RULES
 
 
 def visit_objects(value: Any, visit: Callable[[Any], None]) -> None:
@@ -111,8 +112,17 @@ class CompatibilityCheck:
             bool(self._objection(cls))
             or lacks_default
             or bool(self._dropped_fields(cls))
-            or any(_narrows(old, cls) for old in predecessors if old is not None)
+            or any(
+                _narrows(old, cls) or self._may_load_differently(old, cls) for old in predecessors if old is not None
+            )
         )
+
+    def _may_load_differently(self, old: type, new: type) -> bool:
+        """Only loading shows what the pickling methods of an edited class accept."""
+        if APPLY_CONTEXT.predates(PICKLING_RECHECK_RULES) or new is self._new.cls:  # the upgrade has loaded that object
+            return False
+        has_methods = _has_pickling_methods(old, self._old.names) or _has_pickling_methods(new, self._new.names)
+        return has_methods and not self._is_same_code(old, new)
 
     def check_scheduled_calls(self, calls: Iterable[tuple[str, bytes]]) -> None:
         """Check the arguments of the calls that `rayraft.after` has scheduled, each given with its method."""
@@ -286,6 +296,14 @@ def _stored_modules(names: ShippedClasses) -> set[str]:
 
 def _is_shipped(cls: type, names: ShippedClasses) -> bool:
     return names.get(class_key(cls)) is cls or names.get((cls.__module__, cls.__name__)) is cls
+
+
+def _has_pickling_methods(cls: type, names: ShippedClasses) -> bool:
+    """Return whether the user has written any, as opposed to a library or a decorator."""
+    bases = [base for base in cls.__mro__ if base is cls or _is_shipped(base, names)]
+    methods = [vars(base).get(name) for base in bases for name in PICKLING_HOOKS]
+    modules = {base.__module__ for base in bases}
+    return any(getattr(method, "__module__", None) in modules for method in methods)
 
 
 def _creates(owner: type, cls: type) -> bool:

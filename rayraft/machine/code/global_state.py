@@ -13,7 +13,6 @@ from types import MethodType
 from typing import Any, NamedTuple
 
 from rayraft.machine.code.modules import PACKAGES_OF_HANDLES, Overlay
-from rayraft.machine.code.variable_rollback import MAX_FIRST_VALUE_BYTES
 from rayraft.machine.code.variables import CODE_TYPES, UNBOUND, Variable, VariableKey, check_iterator, variables_of
 from rayraft.machine.hashing.content import content_digest
 from rayraft.machine.pickling.by_value import pickle_with_visitor
@@ -28,7 +27,6 @@ class FirstValue(NamedTuple):
     value: Any  # it may have been changed in place since
     digest: bytes | None  # None if the value cannot be saved
     copy: Any  # UNBOUND if there is none
-    is_small: bool
 
 
 # By the ID of a variable's holder, and its name. Versions of a class share the modules whose source is the same.
@@ -62,8 +60,7 @@ class GlobalState:
                 digest = content_digest(value)
                 if size <= _MAX_COPY_BYTES and value is not UNBOUND:
                     duplicate = copy.deepcopy(value)
-        is_small = size is not None and size <= MAX_FIRST_VALUE_BYTES
-        return FirstValue(variable, value, digest, duplicate, is_small)
+        return FirstValue(variable, value, digest, duplicate)
 
     def _read(self, variable: Variable) -> Any:
         value = variable.read()
@@ -71,9 +68,10 @@ class GlobalState:
             return value
         return {name: part for name, part in value.items() if self._pickled_size(part) is not None}
 
-    def _pickled_size(self, value: Any) -> int | None:
+    def _pickled_size(self, value: Any, *, allows_locks: bool = True) -> int | None:
         """Return None for a value that a snapshot must not include. Code counts as nothing."""
-        may_hold_locks = type(value).__module__ in ("builtins", "collections")  # unlike a library's client
+        # A library's client, unlike a container, belongs to the process if it has a lock.
+        may_hold_locks = allows_locks and type(value).__module__ in ("builtins", "collections")
 
         def visit(obj: Any) -> tuple[Any, ...] | None:
             kind = type(obj)
@@ -100,9 +98,16 @@ class GlobalState:
         is_container = issubclass(type(value), (dict, list, set))
         return not is_container and any(each.variable.holder is value for each in self._first.values())
 
-    def small_variables(self) -> list[Variable]:
-        """Return those that an atomic command rolls back."""
-        return [first.variable for first in self._first.values() if first.is_small]
+    def is_data(self, value: Any) -> bool:
+        """Return whether a value can be saved, and holds no lock."""
+        return self._pickled_size(value, allows_locks=False) is not None
+
+    def variables(self) -> list[Variable]:
+        return [first.variable for first in self._first.values()]
+
+    def saved_variables(self) -> list[Variable]:
+        """Return those whose first values can be saved, which an atomic command rolls back."""
+        return [first.variable for first in self._first.values() if first.digest is not None]
 
     def changed_values(self) -> dict[VariableKey, Any]:
         """Return the variables that differ from their first values and can be saved."""

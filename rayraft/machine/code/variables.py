@@ -7,7 +7,7 @@ Names in the code only say where to look. Whether a variable has changed is obse
 from __future__ import annotations
 
 import dis
-from collections.abc import Callable, Iterator, MutableMapping, MutableSequence
+from collections.abc import Callable, Iterable, Iterator, MutableMapping, MutableSequence
 from contextlib import suppress
 from enum import Enum
 from functools import partial
@@ -76,6 +76,23 @@ def variables_of(cls: type, overlay: Overlay | None) -> dict[VariableKey, Variab
     return variables
 
 
+def names_used_by(cls: type, overlay: Overlay | None, method: str) -> set[str]:
+    """Return the globals and attributes that a method names, itself or in the code that it uses."""
+    search = _Search(cls, overlay, includes_queries=True)
+    search.mentioned = {method}
+    search.run()
+    return search.mentioned
+
+
+def one_per_attribute(variables: Iterable[Variable]) -> Iterator[Variable]:
+    for variable in variables:
+        if variable.is_attributes:
+            attributes = variable.read()
+            yield from (Variable(attributes, name) for name in attributes)
+        else:
+            yield variable
+
+
 def check_iterator(cls: type, name: str, value: Any) -> None:
     """Raise BadConfiguration if a variable that cannot be saved is an iterator, because every use changes it."""
     kind = type(value)
@@ -99,15 +116,15 @@ class _Search:
         self._pending: list[Callable[[], None]] = []
         marks = marked_methods(cls)
         self._queries = {name for name, mark in marks.items() if not (mark.is_command or includes_queries)}
-        self._mentioned = {name for name in dir(cls) if name.startswith("__")} | (marks.keys() - self._queries)
+        self.mentioned = {name for name in dir(cls) if name.startswith("__")} | (marks.keys() - self._queries)
 
     def run(self) -> dict[VariableKey, Variable]:
         """Follow each attribute name that the code mentions, on the class and on each module that it uses."""
         size = None
-        while size != (size := (len(self._seen), len(self._mentioned))):
-            if not _LOOKUPS_BY_STRING.isdisjoint(self._mentioned):
-                self._mentioned |= {*dir(self._cls)} - self._queries
-            for name in sorted(self._mentioned):
+        while size != (size := (len(self._seen), len(self.mentioned))):
+            if not _LOOKUPS_BY_STRING.isdisjoint(self.mentioned):
+                self.mentioned |= {*dir(self._cls)} - self._queries
+            for name in sorted(self.mentioned):
                 for function in functions_for_attribute(self._cls, name):
                     self._follow(function, "")
                 for base in self._cls.__mro__:
@@ -194,7 +211,7 @@ class _Search:
         for name in list(vars(function)):
             self._add(f"{path or scope}:{function.__qualname__}.", Variable(function, name))
         for code in nested_code_objects(function.__code__):
-            self._mentioned.update(code.co_names)
+            self.mentioned.update(code.co_names)
             for module in _imported_modules(code, namespace.get("__package__") or ""):
                 self._follow_import(module)
 

@@ -49,6 +49,7 @@ SAFE_ROLLBACK_RULES = 5  # an atomic command is refused if its rollback would fa
 AGREEMENT_RULES = 5  # replicas compare the results of a user's commands before a caller hears them
 RENAMED_FIELD_RULES = 5  # an upgrade is refused if a stored dataclass may have a renamed field
 TIMER_RECHECK_RULES = 5  # an upgrade is refused if a timer that was set after its dry run does not fit
+PICKLING_RECHECK_RULES = 5  # the same for any value whose class has pickling methods and was edited
 REPLY_LIMIT_RULES = 5  # results of commands that no reply can carry are replaced by errors
 KEY_LIFETIME_RULES = 5  # an idempotency key lasts an hour and has a type, and new keys are refused at a bound
 FENCE_RULES = 5  # a fence lasts an hour, and a token is refused if a forgotten fence may have had a newer one
