@@ -66,7 +66,13 @@ from rayraft.machine.sharding.attributes.commands import AttributeCommands
 from rayraft.machine.sharding.attributes.inspection import ShardInspector
 from rayraft.machine.sharding.attributes.reloading import ObjectReloader
 from rayraft.machine.sharding.moves.commands import READ_PAGE, Mover
-from rayraft.machine.sharding.shard import BROADCAST_CALL, STALE_BROADCAST_CALL, raise_wrong_shard
+from rayraft.machine.sharding.shard import (
+    BROADCAST_CALL,
+    FOREIGN_KEY_REASON,
+    STALE_BROADCAST_CALL,
+    Elsewhere,
+    raise_wrong_shard,
+)
 from rayraft.machine.snapshots import Snapshots
 from rayraft.machine.timer_calls import FIRE_TIMER_COMMAND, TimerCalls
 from rayraft.machine.upgrades import Upgrades
@@ -78,7 +84,14 @@ from rayraft.machine.wire.large_results import (
     UncopiedResult,
     encode_results_that_fit,
 )
-from rayraft.machine.wire.requests import GUARD_RULES, KEPT_VALUE_RULES, REPLY_LIMIT_RULES, pack_calls, view_calls
+from rayraft.machine.wire.requests import (
+    GUARD_RULES,
+    KEPT_VALUE_RULES,
+    OWNERSHIP_RULES,
+    REPLY_LIMIT_RULES,
+    pack_calls,
+    view_calls,
+)
 from rayraft.util.buffers import LARGE_BYTES
 
 UPGRADE_COMMAND = "__rayraft_upgrade__"  # replaces the class; user commands cannot start with an underscore
@@ -308,7 +321,7 @@ class ObjectMachine:
         CURRENT.rows = rows
         rows.is_writable = True
         try:
-            calls: Iterable[Any] = self.decode_packet_calls(packet)
+            calls: Iterable[Any] = self.decode_packet_calls(packet, is_applied=True)
             results: list[Any] = []
             if self.observer.is_observing:
                 calls = self.observer.watch(calls, results)
@@ -414,10 +427,10 @@ class ObjectMachine:
         affordable_calls = budget.take(calls, results)  # lazy: it ends once the growing results exhaust the budget
         return self._run(self._queries, affordable_calls, budget.freeze, results)
 
-    def decode_packet_calls(self, packet: bytes) -> list[Any]:
+    def decode_packet_calls(self, packet: bytes, *, is_applied: bool = False) -> list[Any]:
         """Return the calls in a packet. Raise `Elsewhere` if another shard owns any of their keys.
 
-        Raise msgspec.DecodeError if the packet is malformed in any way.
+        Raise msgspec.DecodeError if the packet is malformed in any way. ``is_applied`` is for a log entry's commands.
         """
         try:
             if len(packet) <= LARGE_BYTES:
@@ -428,16 +441,34 @@ class ObjectMachine:
         except (UnicodeDecodeError, RecursionError) as error:
             raise msgspec.DecodeError(str(error)) from error
         shard = self.services.shard
-        if shard.owned_slots is not None:  # None if no slots have been assigned to this group
-            # A shard owns the keys that hash to its slots. A key that the object already holds need not be hashed.
-            get_keys = getattr(self._object, "__rayraft_keys__", None)
-            held_keys = () if get_keys is None else get_keys()
-            if type(held_keys) is DiskDict:  # a lookup on disk is slower than hashing
-                held_keys = ()
-            shard.check_ownership(
-                calls, self._key_argument_positions, self.instance.routes, self._call_names, held_keys
-            )
+        if shard.owned_slots is not None:  # None until keys move
+            self._check_ownership(calls)
+        elif shard.initial_shard_count > 1 and is_applied and APPLY_CONTEXT.rules >= OWNERSHIP_RULES:
+            self._reject_calls_for_other_shards(calls)
         return calls
+
+    def _check_ownership(self, calls: list[Any], *, reads_disk: bool = False) -> None:
+        # A shard owns the keys that hash to its slots. A key that the object already holds need not be hashed.
+        get_keys = getattr(self._object, "__rayraft_keys__", None)
+        held_keys = () if get_keys is None else get_keys()
+        if type(held_keys) is DiskDict and not reads_disk:  # a lookup on disk is slower than hashing
+            held_keys = ()
+        self.services.shard.check_ownership(
+            calls, self._key_argument_positions, self.instance.routes, self._call_names, held_keys
+        )
+
+    def _reject_calls_for_other_shards(self, calls: list[Any]) -> None:
+        """Before the first move no routing table is outdated, so such a call came from a handle to this shard alone."""
+        decoded = [*calls]
+        try:
+            self._check_ownership(decoded)
+            calls[:] = decoded  # so that no call is unpickled twice
+        except Elsewhere:
+            for number, call in enumerate(calls):
+                try:
+                    self._check_ownership([call], reads_disk=True)  # a stray key that 1.3 stored can be deleted
+                except Elsewhere:
+                    calls[number] = [REJECTED_CALL, FOREIGN_KEY_REASON]
 
     def reject_unloadable_calls(self, packet: bytes) -> bytes:
         """Return the encoded calls to log, replacing each call that this node cannot unpickle with a rejection."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Container, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -29,6 +30,10 @@ if TYPE_CHECKING:
 BROADCAST_CALL: Final = "__rayraft_every__"  # wraps a call to all shards: [BROADCAST, last move number, call]
 THIS_SHARD_ONLY: Final = -1  # as the move number: run the call on whichever keys this shard owns
 STALE_BROADCAST_CALL: Final = "__rayraft_late__"  # replaces a broadcast call if keys have moved since it was routed
+FOREIGN_KEY_REASON: Final = (
+    "this command was sent to one shard, but has a key of another, so it was refused. Connect to the whole object, by "
+    "its name without '#' and the number"
+)
 
 
 class Elsewhere(Exception):
@@ -45,6 +50,12 @@ def raise_wrong_shard() -> None:
 def encode_broadcast(call: bytes, last: int) -> bytes:
     """Wrap an encoded call for all shards. A shard runs it only if its latest key migration is number ``last``."""
     return msgspec.msgpack.encode((BROADCAST_CALL, last, call)) if last else call
+
+
+@functools.cache
+def _initial_slots(number: int, shards: int) -> bytes:
+    """Return, for each slot, whether this shard owns it before any move."""
+    return bytes(initial_shard_for_slot(slot, shards) == number for slot in range(HASH_SLOT_COUNT))
 
 
 class ExportedSlotData(NamedTuple):
@@ -159,11 +170,9 @@ class Shard:
         return True
 
     def track_ownership(self) -> None:
-        """Start checking the keys of every call against the owned slots."""
+        """Start storing the owned slots, and checking the keys of queries too."""
         if self.owned_slots is None:
-            self.owned_slots = bytearray(
-                initial_shard_for_slot(slot, self.initial_shard_count) == self.number for slot in range(HASH_SLOT_COUNT)
-            )
+            self.owned_slots = bytearray(_initial_slots(self.number, self.initial_shard_count))
 
     def set_ownership(self, slots: Iterable[int], is_owned: bool) -> None:
         assert self.owned_slots is not None
@@ -242,18 +251,18 @@ class Shard:
                     )
                 else:
                     keys += self._decode_keys(calls, number, routes, names)
-        assert self.owned_slots is not None
         is_idle = self.index is None and self.row_index is None and not self.is_resharding
         try:
             if is_idle and all(map(held.__contains__, keys)):  # three times faster than hashing to slots
                 return
         except TypeError:  # the method will reject such a key
             pass
+        owned = self.owned_slots or _initial_slots(self.number, self.initial_shard_count)
         try:
-            ownership = lookup_by_key_slot(keys, self.owned_slots)
+            ownership = lookup_by_key_slot(keys, owned)
         except BadCall:  # the method will reject such a key
             keys = [key for key in keys if isinstance(key, (str, bytes, int))]
-            ownership = lookup_by_key_slot(keys, self.owned_slots)
+            ownership = lookup_by_key_slot(keys, owned)
         if False in ownership:
             raise Elsewhere
         if self.row_index is not None:
