@@ -10,7 +10,7 @@ from typing import Any
 from msgspec import msgpack
 
 from rayraft.client.handle import Handle
-from rayraft.client.interception import recorded
+from rayraft.client.interception import ObjectCall, intercepted, recorded
 from rayraft.client.waiting import LazyCall, WaitGenerator, sync_and_async, wait
 from rayraft.coordination.coordinator_check import check_coordinator
 from rayraft.coordination.payloads import list_failures
@@ -133,20 +133,31 @@ class Progress(TaskSource[Part]):
             yield from self.plan.generator()
 
     def _next_part(self) -> WaitGenerator[Part | None]:
-        """Return None only if every part is done or dead-lettered. A workflow gets the answer that it has recorded."""
-        while (part := (yield from self._next_task(None))) is None and current_recorder() is None:
-            counts = yield LazyCall(self._coordinator.counts, self._place, self._items)
-            if not counts.get("todo"):
+        """Return None only if every part is done or dead-lettered."""
+        recorder = current_recorder()
+        if recorder is not None and not recorder.rules.raises_failed_parts:
+            return (yield from self._next_task(None))
+        while (part := (yield from self._next_task(None))) is None:
+            todo, error = yield from intercepted(ObjectCall(f"{self._place}.remaining", self._remaining, is_query=True))
+            if not todo:
                 break
-            failures = yield from self.failed.generator()
-            if errors := [each.error for each in failures if each.backoff is not None]:
+            if error is not None:
                 raise PartsFailed(
-                    f"the batch job {self.name!r} is unfinished, because {counts['todo']} of its parts failed "
+                    f"the batch job {self.name!r} is unfinished, because {todo} of its parts failed "
                     f"{PATIENCE} times or more. Finished parts are kept. Fix the cause, call retry() and run it again. "
                     "To go on without the failed parts, cancel() them or pass attempts=. failed() lists errors such "
-                    f"as:\n{errors[-1]}"
+                    f"as:\n{error}"
                 )
         return part
+
+    def _remaining(self) -> WaitGenerator[tuple[int, str | None]]:
+        """Return the number of parts to do, and the error of a part that is waiting out a backoff."""
+        counts = yield LazyCall(self._coordinator.counts, self._place, self._items)
+        if not counts.get("todo"):
+            return 0, None
+        failures = yield from self.failed.generator()
+        errors = [each.error for each in failures if each.backoff is not None]
+        return counts["todo"], errors[-1] if errors else None
 
     def _next_for_iteration(self) -> WaitGenerator[Part | None]:
         part = yield from self._next_part()

@@ -22,6 +22,7 @@ from rayraft.client.config import ClientConfig
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, ClientProvider, Handle, PartHandle, provider_of
 from rayraft.client.process.pool import PooledClientProvider, can_pool
 from rayraft.client.waiting import MIN_REPLY_TIMEOUT_SECONDS
+from rayraft.coordination.workflow_scope import not_in_workflows
 from rayraft.errors import (
     ArchiveFenced,
     ArchiveUnavailable,
@@ -197,6 +198,7 @@ class Cluster(GroupActors):
 
     @normalize_arguments
     @deadline_from_timeout_argument
+    @not_in_workflows
     def backup(self, path: str | Path, *, timeout: Duration = 3600.0) -> BackupHeader:
         """Back up the object to the file ``path`` without downtime, and return the backup's header.
 
@@ -229,6 +231,7 @@ class Cluster(GroupActors):
 
     @normalize_arguments
     @deadline_from_timeout_argument
+    @not_in_workflows
     def add_node(
         self,
         *,
@@ -254,6 +257,7 @@ class Cluster(GroupActors):
 
     @normalize_arguments
     @deadline_from_timeout_argument
+    @not_in_workflows
     def remove_node(self, node: NodeId, *, timeout: Duration = 60.0) -> None:
         """Remove ``node`` from the group, even if it is down or is the leader.
 
@@ -265,6 +269,7 @@ class Cluster(GroupActors):
 
     @normalize_arguments
     @deadline_from_timeout_argument
+    @not_in_workflows
     def replace_node(
         self,
         node: NodeId,
@@ -283,6 +288,7 @@ class Cluster(GroupActors):
 
     @normalize_arguments
     @deadline_from_timeout_argument
+    @not_in_workflows
     def set_members(
         self,
         voters: Sequence[NodeId],
@@ -299,12 +305,14 @@ class Cluster(GroupActors):
 
     @normalize_arguments
     @deadline_from_timeout_argument
+    @not_in_workflows
     def transfer_leadership(self, to: NodeId, *, timeout: Duration = 30.0) -> None:
         """Transfer leadership to node ``to`` once it has caught up. Raises MembershipRefused or NoQuorum."""
         membership.transfer_leadership(self, to)
 
     @normalize_arguments
     @deadline_from_timeout_argument
+    @not_in_workflows
     def prefer_leader(self, *nodes: NodeId, timeout: Duration = 30.0) -> None:
         """Keep leadership on the first healthy node in ``nodes``. With no arguments, clear the preference."""
         send_admin_request(self, PreferLeaders(list(nodes)))
@@ -313,6 +321,7 @@ class Cluster(GroupActors):
 
     @normalize_arguments
     @deadline_from_timeout_argument
+    @not_in_workflows
     def upgrade(
         self,
         machine: ClassOf[Any],
@@ -347,6 +356,7 @@ class Cluster(GroupActors):
 
     @normalize_arguments
     @deadline_from_timeout_argument
+    @not_in_workflows
     def skip_command(
         self,
         *,
@@ -377,6 +387,7 @@ class Cluster(GroupActors):
 
     @normalize_arguments
     @deadline_from_timeout_argument
+    @not_in_workflows
     def retry_command(self, *, timeout: Duration = 120.0) -> str:
         """Retry the poison command that the group is stuck on, and return its description.
 
@@ -387,6 +398,7 @@ class Cluster(GroupActors):
 
     @normalize_arguments
     @deadline_from_timeout_argument
+    @not_in_workflows
     def scale(
         self,
         nodes: int,
@@ -420,6 +432,7 @@ class Cluster(GroupActors):
 
     @normalize_arguments
     @deadline_from_timeout_argument
+    @not_in_workflows
     def restart_nodes(
         self,
         *,
@@ -450,6 +463,7 @@ class Cluster(GroupActors):
         scale_and_restart.restart_supervisor(self, environment, Cluster._replace_supervisor)
 
     @normalize_arguments
+    @not_in_workflows
     def shutdown(self, timeout: Duration = DEFAULT_SHUTDOWN_TIMEOUT) -> bool:
         """Shut down the group. Its data is kept, and `rayraft.start` resumes from it.
 

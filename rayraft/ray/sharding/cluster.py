@@ -15,6 +15,7 @@ import cloudpickle
 from rayraft.archive.upload.source import ArchiveStatus
 from rayraft.client.config import ClientConfig
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle, client_of, group_of, provider_of, timeout_of
+from rayraft.coordination.workflow_scope import not_in_workflows
 from rayraft.errors import ArchiveUnavailable, BadConfiguration, NoQuorum, NoSuchGroup, RayraftError
 from rayraft.machine.api.decorators import marked_methods, method_route
 from rayraft.machine.calls import encode_call
@@ -341,6 +342,7 @@ class ShardedCluster:
         return self._map_shards(lambda group: group.leader(timeout))
 
     @normalize_arguments
+    @not_in_workflows
     def scale(
         self,
         nodes: int,
@@ -357,6 +359,7 @@ class ShardedCluster:
             scaled |= groups.keys()  # a reshard may have added shards of the old size meanwhile
 
     @normalize_arguments
+    @not_in_workflows
     def reshard(
         self,
         shards: int,
@@ -429,6 +432,7 @@ class ShardedCluster:
 
     @normalize_arguments
     @deadline_from_timeout_argument
+    @not_in_workflows
     def rebalance(self, *, timeout: Duration = 3600.0) -> int:
         """Distribute nodes and leaders evenly over the live machines, and return the number of nodes moved.
 
@@ -466,6 +470,7 @@ class ShardedCluster:
         raise NoQuorum(f"no node of {self.name!r} is responding")
 
     @normalize_arguments
+    @not_in_workflows
     def restart_nodes(
         self,
         *,
@@ -486,6 +491,7 @@ class ShardedCluster:
             upgrade_built_in_class([*self], lambda cls: self.upgrade(cls, timeout=seconds_left()))
 
     @normalize_arguments
+    @not_in_workflows
     def upgrade(
         self,
         machine: type,
@@ -509,6 +515,7 @@ class ShardedCluster:
         return upgrade_shards(groups, cls, ignore_unreachable=ignore_unreachable, addressed=addressed)
 
     @normalize_arguments
+    @not_in_workflows
     def backup(self, path: str | Path, *, timeout: Duration = 3600.0) -> dict[int, BackupHeader]:
         """Write one backup file per shard to the directory ``path``, creating it if needed. See `rayraft.restore`.
 
@@ -547,6 +554,7 @@ class ShardedCluster:
         return _fetch_routing_table(self._shard(0), self._parts[1], DEFAULT_TIMEOUT_S)
 
     @normalize_arguments
+    @not_in_workflows
     def shutdown(self, timeout: Duration = DEFAULT_SHUTDOWN_TIMEOUT) -> bool:
         """Shut down all shards. Their data is kept, and `rayraft.start` resumes from it.
 

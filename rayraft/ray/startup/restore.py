@@ -21,6 +21,7 @@ from rayraft.archive.restore_time import parse_restore_time
 from rayraft.archive.restoring import chosen_point, format_time
 from rayraft.archive.urls import is_url, normalize_url
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
+from rayraft.coordination.workflow_scope import not_in_workflows
 from rayraft.errors import BadConfiguration, NoQuorum, StorageError, WrongArchive
 from rayraft.machine.code.canonical import qualified_class_name
 from rayraft.machine.code.classes import read_attached_sources
@@ -63,6 +64,7 @@ _RETRY_ADVICE = "restore the backup again"
 
 
 @normalize_arguments
+@not_in_workflows
 def restore(
     path: str | Path,
     machine: ClassOf[Any] | None = None,

@@ -11,6 +11,7 @@ import msgspec
 
 from rayraft.archive.options import Archive
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
+from rayraft.coordination.workflow_scope import not_in_workflows
 from rayraft.errors import WrongArchive
 from rayraft.machine.sharding.routing_table import Table
 from rayraft.ray.admin.cluster import Cluster
@@ -38,6 +39,7 @@ if TYPE_CHECKING:
 
 
 @normalize_arguments
+@not_in_workflows
 def start(
     machine: ClassOf[Instance],
     *,

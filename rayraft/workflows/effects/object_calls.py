@@ -37,6 +37,7 @@ from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.workflows.engine.history import HistoryEntry
 from rayraft.workflows.engine.recording import EFFECT, WAIT
 from rayraft.workflows.engine.results import RecordedResult
+from rayraft.workflows.engine.rules import HistoryRules
 from rayraft.workflows.engine.step_calls import history_entry_for_outcome
 from rayraft.workflows.outcomes import Outcome, pack
 from rayraft.workflows.values.call_identity import HASH_BYTES, call_hash
@@ -53,6 +54,10 @@ class CallRecorder:
     def __init__(self, scope: Branch) -> None:
         self._scope = scope
 
+    @property
+    def rules(self) -> HistoryRules:
+        return self._scope.run.history.rules
+
     def perform(self, call: ObjectCall) -> Waitable:
         """Return a call that starts when the workflow sends it or waits for it."""
         make = partial(CallResult, self._scope, call)
@@ -67,7 +72,7 @@ class CallRecorder:
         return CallResult(self._scope, _method_call(method, group, args, kwargs)).send()
 
     def batch(self, handle: Handle, return_exceptions: bool) -> RecordedBatch:
-        return RecordedBatch(handle, return_exceptions, self._scope.run.history.rules)
+        return RecordedBatch(handle, return_exceptions, self.rules)
 
     def acquire(
         self, request: HoldingRequest, make: Callable[[str, Any], HoldingT | None]

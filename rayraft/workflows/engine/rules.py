@@ -33,3 +33,5 @@ class HistoryRules:
         self.batches_raise: Final = self.is_strict  # the first error, at the end of the block
         self.adopts_threads: Final = self.is_strict  # see `rayraft.workflows.engine.threads`
         self.sends_at_once: Final = self.is_strict  # see `rayraft.workflows.engine.remote_calls`
+        self.raises_failed_parts: Final = self.is_strict  # a loop over a `Progress` raises PartsFailed
+        self.refuses_administration: Final = self.is_strict  # see `not_in_workflows`
