@@ -546,6 +546,42 @@ def worker_pools() -> None:
     group.keep("worker pools that are open, closed or replaced, in a snapshot and in the log behind it")
 
 
+def inputs() -> None:
+    code = cloudpickle.dumps((len, ("monday",), {}))
+    group = Group("inputs", rayraft.Coordinator, nodes=1, settings=rayraft.Settings(snapshot_trailing=0))
+    for turn in (1, 2):
+        parent, child, ticket, taker = f"parent {turn}", f"child {turn}", f"m/1/a#{turn}1", f"m/1/a#{turn}2"
+        group("put", "queue/jobs", f"m/1/a#{turn}0", ["job"], ids=[f"id {turn}"])
+        group("take", "queue/jobs", taker)
+        group("finish", taker)
+        fenced = group.handle.options(fence=f"lock {turn}:7")
+        group.outcomes.append(shown(fenced.count_down("latch/fenced", 3)))
+
+        group("join_run", "flow/runs", ticket, parent, 1e9, code)
+        group("record_step", ticket, "~holding:keys::1", "arrival", b"", True, b"")
+        group("begin_run", child, code, 1e9, 2e9, "", (b"", False, 0.0, ticket, True))
+        for key, receiver in (":1", parent), (":2", child):
+            group("send_from_run", ticket, receiver, pickle.dumps("hello"), key, "send()", b"a mark", b"")
+        group("forget_run", child)
+
+        group("join_run", "flow/runs", taker, f"taker {turn}", 1e9, code)
+        group("record_step", taker, ":1", "get('queue/far')", b"a mark", True, b"")
+        group("release_at", taker, ":1", b"finished", "finish", (f"copy {turn}", "far", b"a job"))
+        group("pause_run", taker, 2e9, False, 1e9)
+        group("forget_run", f"taker {turn}")
+        group("restore_job", "queue/returned", turn, "job", 1)
+
+        group("open_pool", f"lost {turn}", 1e9)
+        for run in ("stays", "leaves"):
+            group("begin_run", f"{run} {turn}", code, 1e9, 2e9, f"lost {turn}")
+        group("pause_pool", f"lost {turn}")
+        group("leave_pool", f"lost {turn}", "new", f"leaves {turn}", True)
+        if turn == 1:
+            group.snapshot()
+    about = "times of job IDs and fences, senders of messages, outgoing jobs and paused pools, in a snapshot and a log"
+    group.keep(about)
+
+
 class Shard(Group):
     """The only group of a spread object. Its directory lies deeper, so ``data`` is a link to it."""
 
@@ -684,6 +720,7 @@ GROUPS = (
     workflows,
     families,
     worker_pools,
+    inputs,
     spread,
     resharded,
     crawl,
