@@ -51,7 +51,7 @@ from rayraft.machine.disk.disk_dict import DiskDict, check_class_attributes
 from rayraft.machine.disk.rows import CURRENT, RowFault
 from rayraft.machine.guarded_calls import GuardedCalls
 from rayraft.machine.hashing.content import state_content
-from rayraft.machine.hashing.digest import DIGEST_HOOK, digest_of
+from rayraft.machine.hashing.digest import DIGEST_HOOK, HashChunk, digest_of
 from rayraft.machine.instance import Instance, rejection_reason
 from rayraft.machine.keyed_calls import KeyedCalls
 from rayraft.machine.outcomes import TIMER_POSITION, OutcomeRecorder
@@ -640,7 +640,7 @@ class ObjectMachine:
         get_state = getattr(self.cls, DIGEST_HOOK, object_state)
         return attribute_digests(get_state(self.instance.obj))
 
-    def digest(self, stand_in: Callable[[Any], Any] | None = None) -> bytes:
+    def digest(self, stand_in: Callable[[Any], Any] | None = None, hash_chunk: HashChunk | None = None) -> bytes:
         """Return a hash of the state. Logs contain these, and those of rayraft's own classes must never change."""
         with self._reading_state():
             self.rows.raise_fault()
@@ -656,4 +656,4 @@ class ObjectMachine:
             # ``stand_in`` chooses what is hashed in place of an object. Only a user's class has a default for it.
             if stand_in is None and self.has_user_class:
                 stand_in = state_content
-            return digest_of(hashed, stand_in)
+            return digest_of(hashed, stand_in, hash_chunk)

@@ -155,8 +155,12 @@ class StateMachine(Protocol):
     def digest_tag(self) -> str:
         """Unequal digests prove a difference only if their tags are equal (`rayraft.machine.hashing.tags`)."""
 
+    @property
+    def comparison_tag(self) -> str:
+        """The same for `tagged_digest`."""
+
     def tagged_digest(self) -> bytes:
-        """Return `digest` and one more byte: `HAS_ENUMS` if the state holds enum members, and otherwise 0."""
+        """Return a hash like `digest`, and one more byte: `HAS_ENUMS` if the state holds enum members, or else 0."""
 
     def object_digest(self) -> bytes:
         """Return a hash of the object alone, which a group restored from a backup shares."""

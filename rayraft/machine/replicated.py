@@ -17,7 +17,9 @@ from rayraft.machine.calls import as_pickled_results, encode_call, encode_traceb
 from rayraft.machine.checks.packages import InstalledPackages, UsedPackages
 from rayraft.machine.checks.results import Checksum
 from rayraft.machine.code.modules import DISK_KEYVALUE_MODULE, KEYVALUE_MODULE
+from rayraft.machine.hashing.columns import hash_chunk
 from rayraft.machine.hashing.tags import (
+    CHUNKED,
     CORRECTED,
     FOREIGN_ROWS,
     TaggedContent,
@@ -35,6 +37,7 @@ from rayraft.machine.sharding.shard import Elsewhere, encode_broadcast
 from rayraft.machine.wire.fragments import Reassembly
 from rayraft.machine.wire.requests import (
     ARCHIVE_SESSION,
+    CHUNK_RULES,
     CLOSE_SESSION,
     NEW_SESSION,
     SESSION_ID_BYTES,
@@ -410,6 +413,10 @@ class ReplicatedMachine:
             tag += CORRECTED
         return tag + FOREIGN_ROWS if tag and self._has_foreign_rows else tag
 
+    @property
+    def comparison_tag(self) -> str:
+        return self.digest_tag + CHUNKED if self.sessions.rules >= CHUNK_RULES else self.digest_tag
+
     def object_digest(self) -> bytes:
         if self.digest_tag:
             return self.machine.digest(self._new_stand_in())
@@ -418,7 +425,8 @@ class ReplicatedMachine:
     def tagged_digest(self) -> bytes:
         """Return the digest that replicas compare, followed by one byte of flags (`rayraft.machine.hashing.tags`)."""
         content = self._new_stand_in()
-        return self._with_sessions(self.machine.digest(content)) + bytes([content.flags])
+        digest = self.machine.digest(content, hash_chunk if self.sessions.rules >= CHUNK_RULES else None)
+        return self._with_sessions(digest) + bytes([content.flags])
 
     def _new_stand_in(self) -> UnchangedContent:
         """Return a function that chooses what one digest hashes in place of each object, and collects its flags."""

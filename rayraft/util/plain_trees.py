@@ -18,6 +18,7 @@ class PlainTree(NamedTuple):
 
     containers: list[Any]  # parents first
     levels: list[list[Any]]  # all objects by depth, except that keys which are strings may be missing
+    level_types: list[set[type]]  # of the objects in each level
 
 
 def plain_tree(
@@ -30,13 +31,14 @@ def plain_tree(
 
     The answer is the same for equal values, whichever objects they share, and in every version of Python.
     """
-    tree, level = PlainTree([], []), [value]
+    tree, level = PlainTree([], [], []), [value]
     for _ in range(MAX_DEPTH + 1):
         tree.levels.append(level)
         try:
             kinds = set(map(type, level))
         except TypeError:  # a metaclass can make a class unhashable
             return None
+        tree.level_types.append(kinds)
         if kinds <= leaf_types:
             return tree
         if not kinds - leaf_types <= container_types:

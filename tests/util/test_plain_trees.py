@@ -32,7 +32,7 @@ def test_the_containers_of_a_tree_are_listed_parents_first() -> None:
     tree = plain_tree(value)
     assert tree is not None
     assert [*map(id, tree.containers)] == [id(value), id(inner)]
-    assert plain_tree(5) == ([], [[5]])
+    assert plain_tree(5) == ([], [[5]], [{int}])
 
 
 @pytest.mark.parametrize("other", [Text("a"), frozenset(), 1j, len, Unhashable("Odd", (), {})()], ids=lambda _: "")

@@ -53,6 +53,11 @@ class ContentTracker:
         return content
 
 
+def has_converter(cls: type) -> bool:
+    """Return whether `content_of` may replace some instances of ``cls``."""
+    return _converter_for(cls) is not None
+
+
 @cache_per_class
 def _converter_for(cls: type) -> Callable[[Any], Any] | None:
     names = (f"{str(base.__module__).partition('.')[0]}.{base.__name__}" for base in cls.__mro__)

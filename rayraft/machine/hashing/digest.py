@@ -7,10 +7,11 @@ import hashlib
 import sys
 import time
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
+from itertools import islice
 from types import BuiltinFunctionType, FunctionType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 import cloudpickle
 
@@ -23,11 +24,14 @@ from rayraft.machine.pickling.state import cached_property_names
 DIGEST_HOOK = "__rayraft_digest__"  # returns what to hash in place of an object
 _COSTLY_OBJECT = 64  # values visited
 _MAX_REPEATED_COST = 10_000  # below this, building a graph is not worth its time
-_TYPES_HASHED_BY_NAME = (type, FunctionType, BuiltinFunctionType)
+TYPES_HASHED_BY_NAME = (type, FunctionType, BuiltinFunctionType)
+_SORTABLE_TYPE_IDS = frozenset(map(id, (str, bytes, int)))
 _STREAMING_THRESHOLD = 10_000  # items or bytes at which a value is hashed in place instead of from pickle's copy
+_MIN_CHUNKED_ITEMS, _CHUNK_ITEMS = 64, 256  # both are part of the stored format
 _new_hasher = partial(hashlib.blake2b, digest_size=DIGEST_SIZE)
 _NO_STATE_OR_ITEMS = b"NoneType:None;" * 3
 _bytes_wrapper_headers: dict[int, bytes] = {}  # by class ID, because a metaclass can make a class unhashable
+HashChunk: TypeAlias = "Callable[[list[Any], Walk], bytes | None]"  # see `rayraft.machine.hashing.columns`
 
 
 class _StreamedList(NamedTuple):
@@ -51,23 +55,24 @@ class OverLimit(BaseException):
     """Ends a `limited_digest`."""
 
 
-class _Walk(dict[int, int]):
+class Walk(dict[int, int]):
     """One traversal of a value. It maps the ID of each enclosing object to its depth, to detect cycles.
 
     Only costly objects are remembered, so a large value needs little memory. Repeats of the others multiply the
     cost by at most `_COSTLY_OBJECT`, which is why every value that exceeds the limits of `Graph` ends the walk.
     """
 
-    __slots__ = ("cost", "costly", "new_hasher", "repeated_cost", "stand_in")
+    __slots__ = ("cost", "costly", "hash_chunk", "new_hasher", "repeated_cost", "stand_in")
 
-    def __init__(self, stand_in: Callable[[Any], Any] | None) -> None:
+    def __init__(self, stand_in: Callable[[Any], Any] | None, hash_chunk: HashChunk | None = None) -> None:
         self.stand_in = stand_in
+        self.hash_chunk = hash_chunk
         self.new_hasher: Callable[[], Any] = _new_hasher
         self.cost = self.repeated_cost = 0  # in values visited
         self.costly: dict[int, Any] = {}  # by ID; the reference keeps the ID from being reused
 
 
-class _GraphWalk(_Walk):
+class _GraphWalk(Walk):
     """A traversal that visits each object once. Here ``self`` stays empty, and a `Vertex` replaces each hasher."""
 
     __slots__ = ("_objects", "_positions")
@@ -89,17 +94,17 @@ class _GraphWalk(_Walk):
         vertex.parts.append(position)
 
 
-def digest_of(value: Any, stand_in: Callable[[Any], Any] | None = None) -> bytes:
+def digest_of(value: Any, stand_in: Callable[[Any], Any] | None = None, hash_chunk: HashChunk | None = None) -> bytes:
     """Return 16 bytes that are equal for equal states. Dict order counts, since all replicas insert alike.
 
     ``stand_in`` is called with every object except plain values, containers, classes and functions, and returns what to
-    hash in its place.
+    hash in its place. ``hash_chunk`` makes large containers much faster to hash, and changes their digests.
     """
     try:
-        return with_deep_stack(lambda: _digest(value, _Walk(stand_in)))
+        return with_deep_stack(lambda: _digest(value, Walk(stand_in, hash_chunk)))
     except _TooManyRepeats:
         pass
-    return with_deep_stack(lambda: _GraphWalk(stand_in).graph_of(value).digest())
+    return with_deep_stack(lambda: _GraphWalk(stand_in, hash_chunk).graph_of(value).digest())
 
 
 class _LimitedHasher:
@@ -116,7 +121,7 @@ class _LimitedHasher:
 
 def limited_digest(value: Any, stand_in: Callable[[Any], Any], values: int, size: int, deadline: float) -> bytes:
     """Like `digest_of`, but raise OverLimit beyond so many values or bytes, or a ``deadline`` of `time.thread_time`."""
-    walk = _Walk(stand_in)
+    walk = Walk(stand_in)
     bytes_left = size
     checked_cost = 0  # the walk's count of values when the limits were last checked
 
@@ -146,14 +151,14 @@ def register_bytes_wrapper(cls: type) -> None:
     _bytes_wrapper_headers[id(cls)] = f"o{hashed_name(cls)}:tuple1:".encode()
 
 
-def _digest(value: Any, walk: _Walk) -> bytes:
+def _digest(value: Any, walk: Walk) -> bytes:
     hasher = walk.new_hasher()
     _hash_value(hasher, value, walk)
     digest: bytes = hasher.digest()
     return digest
 
 
-def _hash_value(hasher: Any, value: Any, walk: _Walk) -> None:
+def _hash_value(hasher: Any, value: Any, walk: Walk) -> None:
     kind = type(value)
     if kind is bytes:
         hasher.update(b"b%d:" % len(value))
@@ -186,31 +191,37 @@ def _hash_value(hasher: Any, value: Any, walk: _Walk) -> None:
             walk.costly[key] = value
 
 
-def _hash_compound(hasher: Any, value: Any, walk: _Walk) -> None:
+def _hash_compound(hasher: Any, value: Any, walk: Walk) -> None:
     kind = type(value)
     if kind is dict:
         hasher.update(b"d%d:" % len(value))
         walk.cost += 2 * len(value)
+        if walk.hash_chunk is not None and len(value) >= _MIN_CHUNKED_ITEMS:
+            _hash_items(hasher, value, walk)
+            _hash_items(hasher, value.values(), walk)
+            return
         for key, item in value.items():
             _hash_value(hasher, key, walk)
             _hash_value(hasher, item, walk)
     elif kind is list or kind is tuple:
         hasher.update(f"{kind.__name__}{len(value)}:".encode())
         walk.cost += len(value)
-        for item in value:
+        if len(value) >= _MIN_CHUNKED_ITEMS:
+            _hash_items(hasher, value, walk)
+            return
+        for item in value:  # no further call, since small containers are the most common
             _hash_value(hasher, item, walk)
     elif kind is _StreamedList:
         hasher.update(b"list%d:" % value.length)
         walk.cost += value.length
-        for item in value.items:
-            _hash_value(hasher, item, walk)
+        _hash_items(hasher, value.items, walk)
     elif isinstance(value, (set, frozenset)):
         hasher.update(f"u{hashed_name(kind)}{len(value)}:".encode())
         walk.cost += len(value)
         _hash_set(hasher, value, walk)
         if kind is not set and kind is not frozenset:
             _hash_value(hasher, getattr(value, "__dict__", None), walk)
-    elif isinstance(value, _TYPES_HASHED_BY_NAME):
+    elif isinstance(value, TYPES_HASHED_BY_NAME):
         hasher.update(f"f{hashed_name(value)};".encode())
     elif walk.stand_in is not None and (other := walk.stand_in(value)) is not value:
         _hash_value(hasher, other, walk)
@@ -218,7 +229,27 @@ def _hash_compound(hasher: Any, value: Any, walk: _Walk) -> None:
         _hash_object(hasher, value, walk)
 
 
-def _hash_set(hasher: Any, items: Iterable[Any], walk: _Walk) -> None:
+def _hash_items(hasher: Any, items: Iterable[Any], walk: Walk) -> None:
+    """Hash the items of a large container, in chunks if the walk allows."""
+    remaining = iter(items)
+    while chunk := [*islice(remaining, _CHUNK_ITEMS)]:
+        if walk.hash_chunk is not None and (digest := walk.hash_chunk(chunk, walk)) is not None:
+            hasher.update(b"#" + digest)
+            continue
+        for item in chunk:
+            _hash_value(hasher, item, walk)
+
+
+def sorted_members(members: Collection[Any]) -> list[Any] | None:
+    """Return the members of a set in order, or None unless all are strings, all are bytes or all are integers."""
+    kinds = set(map(id, map(type, members)))
+    return sorted(members) if len(kinds) <= 1 and kinds <= _SORTABLE_TYPE_IDS else None
+
+
+def _hash_set(hasher: Any, items: Collection[Any], walk: Walk) -> None:
+    if walk.hash_chunk is not None and len(items) >= _MIN_CHUNKED_ITEMS and (ordered := sorted_members(items)):
+        _hash_items(hasher, ordered, walk)
+        return
     if type(walk) is _GraphWalk:
         hasher.parts.append(members := [])
         for item in items:
@@ -229,7 +260,7 @@ def _hash_set(hasher: Any, items: Iterable[Any], walk: _Walk) -> None:
         hasher.update(item)
 
 
-def _hash_object(hasher: Any, value: Any, walk: _Walk) -> None:
+def _hash_object(hasher: Any, value: Any, walk: Walk) -> None:
     """Hash any other object by its class and the state that pickle would store."""
     if (header := _bytes_wrapper_headers.get(id(type(value)))) is not None and type(value.data) is bytes:
         hasher.update(b"%bb%d:" % (header, len(value.data)))

@@ -21,6 +21,7 @@ UNTAGGED = ""  # rayraft's own classes, and logged digests that predate tags
 ENUMS_TAG = f"{DIGEST_SCHEME}:enums"
 FOREIGN_ROWS = "+foreign-rows"  # the suffix of a tag if stored rows were hashed under another tag
 CORRECTED = "+corrected"  # in a tag if a corrected class has loaded the state, which it may have changed
+CHUNKED = "+chunks"  # in the tag of a comparison whose digests use `rayraft.machine.hashing.columns`
 HAS_ENUMS = 2  # a flag in the last byte of a `tagged_digest`
 
 

@@ -54,6 +54,7 @@ REPLY_LIMIT_RULES = 5  # results of commands that no reply can carry are replace
 KEY_LIFETIME_RULES = 5  # an idempotency key lasts an hour and has a type, and new keys are refused at a bound
 FENCE_RULES = 5  # a fence lasts an hour, and a token is refused if a forgotten fence may have had a newer one
 OWNERSHIP_RULES = 5  # a shard refuses a command for the keys of another, even before its first move
+CHUNK_RULES = 5  # replicas compare digests that hash large containers in chunks
 LATEST_RULES = 5
 RequestKey: TypeAlias = tuple[int, int]  # (session, number)
 

@@ -258,7 +258,7 @@ class DivergenceCheck:
         self._lift_apply_limit()  # a child has its own copy of the state, and a thread sets a new limit
         self._digested_index = self.latest_digest_index
         pauses_before = self._apply_pause.pause_count
-        tag = self._machine.digest_tag
+        tag = self._machine.comparison_tag
         results = self._machine.observer.results.latest
         if results.entry:  # between nodes with different results, `rayraft.replica.agreement` decides
             tag += f"/{results.exact:x}"
@@ -318,7 +318,7 @@ class DivergenceCheck:
             own_digest = comparison.digests.get(node)
 
         # Keep only the digests that are comparable with this node's. ``omits_nodes`` says whether any were dropped.
-        own_tag = comparison.tags.get(node, self._machine.digest_tag)
+        own_tag = comparison.tags.get(node, self._machine.comparison_tag)
         verdict, omits_nodes = comparable_part(verdict, own_tag, own_digest)  # invariant 5
         majority_digest = verdict.majority_digest()
         distinct_digests = set(verdict.digests.values())
