@@ -304,6 +304,8 @@ class RunExecution(Holding):
         """Assign a call its key and look up its outcome. Raise `StopExecution` if the history has a different call
         there.
 
+        Only the user's steps pass ``function``, which is False unless the step is defined in the workflow.
+
         Earlier versions recorded only ``is_step`` calls, so other calls do not consume a step number in their
         histories.
         """
@@ -311,7 +313,9 @@ class RunExecution(Holding):
         if (handled := sys.exc_info()[1]) is not None and self.is_crash(handled):
             raise self.stop_as_crashed(handled)
         history, text = self.history, format_call(name, args, kwargs)
-        hashed = self._hash_call(name, receiver, args, kwargs)
+        # Not for commands, because an earlier version may have sent one before its history had any entry.
+        plain_trees = function is not None and history.hashes_plain_trees
+        hashed = self._hash_call(name, receiver, args, kwargs, plain_trees)
         branch = self.branches.current(scope, lambda: hashed.hash + thread_hash([*args, *kwargs.values()], function))
         if is_query:
             key = self._queries.next_key(branch, name, hashed.hash)
@@ -355,10 +359,12 @@ class RunExecution(Holding):
             self.gate.on_claim(claim)
         return claim
 
-    def _hash_call(self, name: str, receiver: Receiver, args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallHash:
+    def _hash_call(
+        self, name: str, receiver: Receiver, args: tuple[Any, ...], kwargs: dict[str, Any], plain_trees: bool
+    ) -> CallHash:
         """Hash a call by content, unless an earlier version has recorded it by its pickled form."""
         visit, tracker = self.classes.register_classes_of, ContentTracker()
-        hashed = call_hash(name + receiver.by_content, args, kwargs, visit, tracker)
+        hashed = call_hash(name + receiver.by_content, args, kwargs, visit, tracker, plain_trees=plain_trees)
         if (tracker.has_replaced or receiver.by_content != receiver.as_pickled) and self.history.loaded_hashes:
             as_pickled = call_hash(name + receiver.as_pickled, args, kwargs, visit)
             if as_pickled.hash in self.history.loaded_hashes:

@@ -22,6 +22,7 @@ FLAG_CONCURRENT_MUTATIONS: Final = 32  # the changes may include those of other 
 FLAG_SKIP_ARGUMENT_CHECK: Final = 64  # other tasks may have changed the arguments, so a replay ignores their hash
 FLAG_OWNED_CHILDREN: Final = 128  # the history's rules are of at least that generation
 FLAG_STRICT: Final = 256  # the history began after 1.3.0, so its rules are `HistoryRules.is_strict`
+FLAG_PLAIN_TREES: Final = 512  # the history hashes the arguments of its steps with ``plain_trees``; see `call_hash`
 
 # Key prefix, followed by the sequence number and key of a completed step that a retry drops.
 REUSABLE_STEP_PREFIX: Final = f"{INTERNAL}spare:"
@@ -97,6 +98,8 @@ class History:
             generation = max(generation, OWNED_CHILDREN)
         strict = [entry.flags & FLAG_STRICT for entry in self.entries.values() if entry.seq or entry.key == NONCE]
         self.rules = HistoryRules(generation, is_strict=not strict or any(strict))
+        trees = [entry.flags & FLAG_PLAIN_TREES for entry in self.entries.values() if entry.seq]
+        self.hashes_plain_trees = any(trees) if trees else self.rules.is_strict
         self.last_seq = self.last_loaded_seq = max((entry.seq for entry in self.entries.values()), default=0)
         self.has_gaps = len(ordered) < self.last_seq  # a retry has dropped entries, or a crash has lost one
         self.size = self.loaded_size = sum(len(entry.data) + ENTRY_OVERHEAD_BYTES for entry in self.entries.values())
@@ -129,6 +132,7 @@ class History:
             flags = entry.flags | (FLAG_LEGACY_KEYS if self.has_legacy_keys else 0)
             flags |= FLAG_OWNED_CHILDREN if self.rules.generation >= OWNED_CHILDREN else 0
             flags |= FLAG_STRICT if self.rules.is_strict else 0
+            flags |= FLAG_PLAIN_TREES if self.hashes_plain_trees else 0
             return HistoryEntry(*entry[:5], flags, self.last_seq)
 
     def finish_commit(self, entry: HistoryEntry, *, committed: bool) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import marshal
 import sys
 import weakref
 from collections import Counter
@@ -10,6 +9,8 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from functools import partial
 from hashlib import blake2b
+from itertools import chain
+from operator import length_hint
 from reprlib import Repr
 from types import CellType, FrameType
 from typing import Any, Final, NamedTuple
@@ -19,6 +20,7 @@ from rayraft.machine.hashing.content import ContentTracker, content_of, content_
 from rayraft.machine.hashing.digest import DIGEST_HOOK, digest_of
 from rayraft.machine.hashing.enums import enum_by_name
 from rayraft.machine.pickling.arguments import PLAIN_TYPES
+from rayraft.util.plain_trees import plain_bytes, plain_tree
 from rayraft.workflows.engine.results import StepResult
 from rayraft.workflows.engine.runtime import workflow_runtime
 from rayraft.workflows.values.attributes import attributes_of, has_own_attributes
@@ -27,7 +29,21 @@ Convert = Callable[[Any], Any]  # returns what to hash in place of an object
 HASH_BYTES: Final = 8
 # How 1.1.0 and the versions before it hashed calls on a Python that pickles enums by name.
 WITH_ENUM_NAMES: Final[tuple[Convert, ...]] = content_with_enum_names, enum_by_name
-_repr = Repr()
+# Stored hashes depend on these limits. A larger argument is hashed piece by piece, which needs no copy of it.
+_MAX_TREE_ITEMS, _MAX_TREE_LENGTH = 2_000_000, 64 << 20
+
+
+class _ShortRepr(Repr):
+    def repr_bytes(self, value: Any, level: int) -> str:
+        """Cut out the middle first, because `Repr` would format all of it."""
+        if type(value) in (bytes, bytearray) and len(value) > 2 * self.maxother:
+            value = value[: self.maxother] + value[-self.maxother :]
+        return self.repr_instance(value, level)
+
+    repr_bytearray = repr_bytes
+
+
+_repr = _ShortRepr()
 _repr.maxother = _repr.maxstring = 40
 
 
@@ -74,13 +90,16 @@ def call_hash(
     kwargs: dict[str, Any],
     visit: Callable[[Any], None] = lambda value: None,
     convert: Convert = _unchanged,
+    *,
+    plain_trees: bool = False,
 ) -> CallHash:
     """Return a hash that is equal for equal calls in every process. ``visit`` sees each object in the arguments.
 
-    Process-local arguments, such as connections, are ignored.
+    Process-local arguments, such as connections, are ignored. ``plain_trees`` selects another, faster hash for
+    arguments that consist of built-in values.
     """
-    if not kwargs and PLAIN_TYPES.issuperset(map(type, args)):  # version 2 of marshal ignores which objects are shared
-        return CallHash(blake2b(marshal.dumps((name, args), 2), digest_size=HASH_BYTES).digest(), [])
+    if not kwargs and PLAIN_TYPES.issuperset(map(type, args)):
+        return CallHash(blake2b(plain_bytes((name, args)), digest_size=HASH_BYTES).digest(), [])
 
     def stand_in(value: Any) -> Any:
         visit(value)
@@ -91,11 +110,25 @@ def call_hash(
     parts, covered = list[Any](), list[Any]()
     for value in (*args, *kwargs.values()):
         try:
-            parts.append(value if type(value) in PLAIN_TYPES else digest_of(value, stand_in))
+            if type(value) in PLAIN_TYPES:
+                parts.append(value)
+            elif plain_trees and _fits_plain_bytes(value):
+                parts.append(blake2b(plain_bytes(value)).digest())
+            else:
+                parts.append(digest_of(value, stand_in))
             covered.append(value)
         except Exception:
             parts.append(None)
     return CallHash(digest_of((name, parts, [*kwargs]))[:HASH_BYTES], covered)
+
+
+def _fits_plain_bytes(value: Any) -> bool:
+    """Return whether a value is a plain tree whose encoding, which repeats shared strings, is of moderate size."""
+    tree = plain_tree(value, _MAX_TREE_ITEMS)
+    if tree is None:
+        return False
+    items = chain.from_iterable(each.values() if type(each) is dict else each for each in tree.containers)
+    return sum(map(length_hint, items)) <= _MAX_TREE_LENGTH
 
 
 def thread_hash(arguments: list[Any], function: Any) -> bytes:
@@ -195,9 +228,9 @@ class ImplicitStepInputs:
         """Return whether an async step in flight uses any of the same objects."""
         for other in [*self._uncounted]:
             if self._uncounted.pop(other, False):
-                self._counted[other] = ids = {*other.nodes}
+                self._counted[other] = ids = other.object_ids
                 self._in_flight.update(ids)
-        return bool(self._in_flight) and not self._in_flight.keys().isdisjoint(watch.nodes)
+        return bool(self._in_flight) and not self._in_flight.keys().isdisjoint(watch.object_ids)
 
     @contextmanager
     def track_shared_objects(self, watch: Any) -> Generator[None]:

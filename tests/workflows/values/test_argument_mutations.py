@@ -71,4 +71,4 @@ def test_object_shared_by_two_steps_is_detected_inside_a_list() -> None:
             assert inputs.is_shared(second)
             assert not inputs.is_shared(unrelated)
         assert not inputs.is_shared(second)
-    assert id(messages[3]) in whole.nodes
+    assert id(messages[3]) in whole.object_ids
