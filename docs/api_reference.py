@@ -55,7 +55,7 @@ FEATURES = {  # section: (guide, names)
     "Scans, transactions and watches": ("../guides/recipes.md", "iterate transaction watch Watch Change"),
     "Locks and queues": (
         "../guides/coordination.md",
-        "Coordinator Lock Semaphore Held Holder Election Leader Queue Job Progress Part Failure Barrier Latch",
+        "Coordinator Lock Semaphore Held Holder Election Leader Queue Job JobBatch Progress Part Failure Barrier Latch",
     ),
     "Durable workflows": (
         "../guides/workflows.md",
@@ -113,7 +113,7 @@ HIDDEN = {
     "KeyValue": "commit follow read unchanged",
 }
 WITHOUT_MEMBERS = ("Coordinator", "DiskKeyValue", "Replicated")
-INTERNAL_CONSTRUCTORS = ("Batch", "Cluster", "Handle", "Held", "Job", "Part", "Result", "Watch", *RETURNED)
+INTERNAL_CONSTRUCTORS = ("Batch", "Cluster", "Handle", "Held", "Job", "JobBatch", "Part", "Result", "Watch", *RETURNED)
 # Attributes that `__init__` sets, so they have no docstring: the type and the description.
 INSTANCE_ATTRIBUTES = {
     "Cluster.found": (

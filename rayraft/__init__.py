@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from rayraft.coordination.progress import Part as Part
     from rayraft.coordination.progress import Progress as Progress
     from rayraft.coordination.queues import Job as Job
+    from rayraft.coordination.queues import JobBatch as JobBatch
     from rayraft.coordination.queues import Queue as Queue
     from rayraft.coordination.tasks import Failure as Failure
     from rayraft.errors import AccessDenied as AccessDenied
@@ -169,6 +170,7 @@ _MODULE_BY_NAME = {
     "receive": "rayraft.workflows.waits",
     "sleep": "rayraft.workflows.waits",
     "Job": "rayraft.coordination.queues",
+    "JobBatch": "rayraft.coordination.queues",
     "Queue": "rayraft.coordination.queues",
     "Schedule": "rayraft.workflows.schedules",
     "as_completed": "rayraft.workflows.steps",

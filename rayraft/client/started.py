@@ -18,7 +18,9 @@ from rayraft.util.parameters import Duration
 from rayraft.util.per_process import PerProcess
 
 # These methods only wait for something to receive, so a process that ends need not wait for them.
-RECEIVING_METHODS = frozenset({"acquire", "get", "lead", "next", "receive", "result", "sleep", "take", "wait"})
+RECEIVING_METHODS = frozenset(
+    {"acquire", "get", "get_many", "lead", "next", "receive", "result", "sleep", "take", "take_many", "wait"}
+)
 _unfinished = PerProcess(set[Packet])  # the outcomes of all other methods that nobody has awaited
 _background_tasks: set[asyncio.Task[None]] = set()  # a loop refers to its tasks only weakly
 

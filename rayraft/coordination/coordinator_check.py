@@ -19,6 +19,8 @@ OPTIONAL_METHODS: Final = {
     "restore_job": True,
     "pause_pool": True,
     "leave_pool": True,
+    "take_batch": True,
+    "finish_batch": True,
 }
 
 

@@ -46,6 +46,7 @@ from rayraft.errors import (
 from rayraft.machine.api.change_feed import POLL_FROM_CURRENT_POSITION, Poll, PollResponse
 from rayraft.machine.calls import decode_results, encode_call
 from rayraft.machine.coordination.holdings import RUN_OWNER
+from rayraft.machine.coordination.places import batch_of
 from rayraft.machine.pickling.portable import first_string
 from rayraft.machine.wire.spare_polls import spare_poll
 from rayraft.util.per_process import PerProcess, current_process, per_process_lock
@@ -88,6 +89,7 @@ class Waiter:
         "is_settled",
         "is_withdrawn",
         "latest_response",
+        "lost_jobs",
         "pending_response",
         "place",
         "ticket",
@@ -99,6 +101,7 @@ class Waiter:
         self.early_response: Any = _UNSET  # a response that arrived before the caller started waiting
         # The latest event for the ticket, which may overtake the response. None means that the ticket is lost.
         self.latest_response: Any = _UNSET
+        self.lost_jobs: list[str] = []  # the tickets of a batch whose loss may have overtaken the response
         self.pending_response: WaitableFuture | None = None
         self.is_settled = self.is_withdrawn = False
 
@@ -386,6 +389,8 @@ class Mailbox:
             waiter.latest_response = response
             if response is not None:
                 waiter.deliver(response)
+        elif response is None and (reference := self.waiters.get(batch_of(ticket))) and (waiter := reference()):
+            waiter.lost_jobs.append(ticket)
         self._update_holding(ticket, response)
 
     def _update_holding(self, ticket: str, response: Any) -> None:
@@ -629,6 +634,8 @@ def request(
         made = make(waiter.ticket, answer)
         if waiter.latest_response is not _UNSET:
             mailbox._update_holding(waiter.ticket, waiter.latest_response)
+        for ticket in waiter.lost_jobs:
+            mailbox._mark_lost(ticket)
         if waiter.is_withdrawn:
             return None
         waiter.is_settled = True

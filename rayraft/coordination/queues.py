@@ -4,18 +4,25 @@ from __future__ import annotations
 
 import contextlib
 import queue
-from collections.abc import Iterable
-from typing import Any
+from collections.abc import Iterable, Sequence
+from math import inf
+from numbers import Integral
+from typing import Any, Final
 
-from rayraft.client.handle import Handle, waits_for_archive
+from rayraft.client.handle import Handle, supports, waits_for_archive
 from rayraft.client.interception import TICKET_SUFFIX, recorded
-from rayraft.client.waiting import WaitGenerator, sync_and_async
+from rayraft.client.waiting import WaitGenerator, sync_and_async, wait, wait_async
 from rayraft.coordination.mailbox import request
 from rayraft.coordination.payloads import seal_payload
 from rayraft.coordination.primitive import check_delay, check_timeout
 from rayraft.coordination.tasks import Task, TaskSource
-from rayraft.errors import BadCall, CommandTimeout, NoSuchGroup, Overloaded, RayraftError, SessionExpired
+from rayraft.coordination.workflow_scope import current_recorder
+from rayraft.errors import BadCall, CommandTimeout, NoSuchGroup, Overloaded, RayraftError, SessionExpired, Unreadable
+from rayraft.machine.coordination.places import BATCH
 from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
+from rayraft.util.uptime import uptime
+
+BATCH_REPLY_BYTES: Final = 2 << 20  # a larger batch takes several requests; the last job of a reply may exceed this
 
 
 class Job(Task):
@@ -43,6 +50,48 @@ class Job(Task):
 
     def __repr__(self) -> str:
         return f"<rayraft Job {self.value!r}, attempt {self.attempt}>"
+
+
+class JobBatch(tuple[Job, ...]):
+    """The tuple of jobs that `Queue.take_many` returns. Do the work in a ``with`` block.
+
+    When the block exits normally, its jobs are done. If it raises an exception, they all fail. Neither affects a job
+    that you have already ended by itself, for example with `Job.done` or `Job.requeue`.
+    """
+
+    __slots__ = ()
+
+    def _exit(self, error: BaseException | None) -> WaitGenerator[None]:
+        if error is None:
+            yield from _finish_jobs(self)
+        else:
+            for job in self:
+                job._fail(error)
+
+    def __enter__(self) -> JobBatch:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        wait(self._exit(error))
+
+    async def __aenter__(self) -> JobBatch:
+        return self
+
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        await wait_async(self._exit(error))
+
+
+def _finish_jobs(jobs: Sequence[Job]) -> WaitGenerator[None]:
+    """Mark the open jobs of one queue as done, and wait until that is committed."""
+    tickets = []
+    for job in jobs:
+        if job._grant is not None:
+            job._end("finish")
+        elif not (job.ended or job._mailbox.is_inherited):
+            job.ended = True
+            tickets.append(job.ticket)
+    if tickets:
+        yield from jobs[0]._source._finish_tickets(tickets)
 
 
 class Queue(TaskSource[Job]):
@@ -179,16 +228,92 @@ class Queue(TaskSource[Job]):
         job = yield from self._next_task(check_timeout(timeout) if block else 0, removes=True)
         if job is None:
             raise queue.Empty
-        if waits_for_archive(self._coordinator):
-            yield from self._finish_until_archived(job)
-        with contextlib.suppress(RayraftError):  # the acknowledgment is resent in the background
-            # Acknowledge only now, so that the job stays in the queue if the caller stopped waiting.
-            yield from job.finish_steps()
+        yield from self._remove([job], job.finish_steps())
         return job.value
 
-    def _finish_until_archived(self, job: Job) -> WaitGenerator[None]:
-        """Outlast an outage, because raising would lose the job and returning early could repeat it after a restore."""
-        finishing: WaitGenerator[object] = job.finish_steps()
+    @sync_and_async
+    @normalize_arguments
+    def take_many(self, max_items: int, block: bool = True, timeout: Duration | None = None) -> WaitGenerator[JobBatch]:
+        """Take up to ``max_items`` of the oldest jobs. Wait only for the first, and raise `queue.Empty` like `take`."""
+        jobs = yield from self._next_jobs(max_items, check_timeout(timeout) if block else 0, removes=False)
+        return JobBatch(jobs)
+
+    @sync_and_async
+    @normalize_arguments
+    def get_many(self, max_items: int, block: bool = True, timeout: Duration | None = None) -> WaitGenerator[list[Any]]:
+        """Remove the jobs that `take_many` would take, and return their values. They can be lost as with `get`."""
+        jobs = yield from self._next_jobs(max_items, check_timeout(timeout) if block else 0, removes=True)
+        yield from self._remove(jobs, _finish_jobs(jobs))
+        return [job.value for job in jobs]
+
+    def _next_jobs(self, max_items: int, limit: float | None, *, removes: bool) -> WaitGenerator[list[Job]]:
+        """Return at least one job. A caller that stops waiting gets none, and they all return to the queue."""
+        if not isinstance(max_items, Integral) or isinstance(max_items, bool) or max_items < 1:
+            raise BadCall(f"max_items must be a positive integer, as in get_many(100), not {max_items!r}")
+        is_recorded = current_recorder() is not None
+        first = yield from self._next_task(limit, removes=removes)
+        if first is None:
+            raise queue.Empty
+        jobs = [first]
+        try:
+            if is_recorded:  # each job needs its own history entry, so that a rewind or cancellation returns it
+                yield from self._add_singly(jobs, max_items, inf, removes)
+            else:
+                # The caller needs most of the first job's TTL, and an expired job could appear twice.
+                deadline = inf if self._ttl is None else uptime() + self._ttl / 4
+                if not (yield from self._add_in_bulk(jobs, int(max_items), deadline, removes)):
+                    yield from self._add_singly(jobs, max_items, deadline, removes)
+        except BaseException:
+            for job in jobs:
+                job._end("leave" if is_recorded else "put_back")  # a replay would skip a job that was put back
+            raise
+        self._should_prefetch = False  # the worker has its next jobs already
+        return jobs
+
+    def _add_in_bulk(self, jobs: list[Job], max_items: int, deadline: float, removes: bool) -> WaitGenerator[bool]:
+        """Append waiting jobs. Return False if the coordinator is from 1.3, or this process cannot unpickle a job."""
+        if not supports(self._coordinator, "take_batch"):
+            return False
+
+        def make(ticket: str, response: list[Any]) -> Any:
+            granted, is_drained = response
+            for position, job in enumerate(granted):
+                jobs.append(Job(self, f"{ticket}{position}", requested_at, *job))
+                if not removes:
+                    jobs[-1]._hand_over()
+            return is_drained
+
+        while len(jobs) < max_items and (requested_at := uptime()) < deadline:
+            arguments = max_items - len(jobs), BATCH_REPLY_BYTES, self._ttl, self._attempts or 0
+            try:
+                if (
+                    yield from request(
+                        self._coordinator, "take_batch", self._place, None, *arguments, make=make, suffix=BATCH
+                    )
+                ):
+                    break
+            except Unreadable:  # that reply's jobs are back in the queue
+                return False
+        return True
+
+    def _add_singly(self, jobs: list[Job], max_items: int, deadline: float, removes: bool) -> WaitGenerator[None]:
+        with contextlib.suppress(queue.Empty, Unreadable):  # the next call reports a job that must stay in the queue
+            while len(jobs) < max_items and uptime() < deadline:
+                job = yield from self._next_task(0, removes=removes)
+                if job is None:
+                    return
+                jobs.append(job)
+
+    def _remove(self, jobs: Sequence[Job], finishing: WaitGenerator[object]) -> WaitGenerator[None]:
+        """Acknowledge jobs only once they have arrived, so that they stay in the queue if the caller stops waiting."""
+        if waits_for_archive(self._coordinator):
+            yield from self._finish_until_archived(jobs, finishing)
+            return
+        with contextlib.suppress(RayraftError):  # the acknowledgment is resent in the background
+            yield from finishing
+
+    def _finish_until_archived(self, jobs: Sequence[Job], finishing: WaitGenerator[object]) -> WaitGenerator[None]:
+        """Outlast an outage, because raising would lose a job and returning early could repeat it after a restore."""
         while True:
             try:
                 yield from finishing
@@ -196,7 +321,7 @@ class Queue(TaskSource[Job]):
             except (CommandTimeout, Overloaded, SessionExpired) as error:
                 if isinstance(error.__cause__, NoSuchGroup):
                     raise
-            finishing = self.finish(job.ticket)
+            finishing = self._finish_tickets([job.ticket for job in jobs])
 
     def get_nowait(self) -> Any:
         return self.get(block=False)

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Iterable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 
-from rayraft.client.handle import Handle, client_of
+from rayraft.client.handle import Handle, client_of, supports
 from rayraft.client.interception import recorded
 from rayraft.client.other_python import COMMAND_RESULT
 from rayraft.client.process.process_exit import ExitStage, call_at_exit, run_with_timeout
@@ -259,6 +259,23 @@ class TaskSource(Primitive, Generic[TaskT]):
             raise
         self._ended_at = uptime()
         return done
+
+    def _finish_tickets(self, tickets: list[str]) -> WaitGenerator[None]:
+        """Like `finish`, for several tasks. A coordinator from 1.3 gets a command for each."""
+        mailbox = Mailbox.for_handle(self._coordinator)
+        for ticket in tickets:
+            mailbox.untrack_holding(ticket)
+        unfinished = deque(tickets)
+        try:
+            if len(tickets) > 1 and supports(self._coordinator, "finish_batch"):
+                yield LazyCall(self._coordinator.finish_batch, tickets)
+                return
+            while unfinished:
+                yield from self.finish(unfinished.popleft())
+        except BaseException:
+            for ticket in unfinished:
+                self._finish_later(mailbox, ticket)
+            raise
 
     def finish_and_go_on(self, ticket: str, worker: int = 0) -> WaitGenerator[None]:
         """Like `finish`, but also prefetch the next task if the thread ``worker`` is likely to request it at once."""

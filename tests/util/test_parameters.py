@@ -41,7 +41,16 @@ RETURNED_CLASSES = (
     *(ShardedCluster, RemoteCluster, LocalCluster, ShardedHandle, MergedResult, AllShardsResult),
     *(StepFunction, StepResult, RecordedResult, TransactionView, OwnershipLostEvent),
 )
-INTERNAL_CONSTRUCTORS = {"Batch", "Handle", "Held", "Job", "Part", "Result", *(c.__name__ for c in RETURNED_CLASSES)}
+INTERNAL_CONSTRUCTORS = {
+    "Batch",
+    "Handle",
+    "Held",
+    "Job",
+    "JobBatch",
+    "Part",
+    "Result",
+    *(c.__name__ for c in RETURNED_CLASSES),
+}
 INTERNAL_METHODS = {"catch_up", "give_back_brought"}
 SETTINGS = (rayraft.Settings, rayraft.ClientConfig, rayraft.Archive)
 # Only the primitives call a Coordinator, and the client converts the ttl for a KeyValue.

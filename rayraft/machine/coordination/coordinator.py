@@ -16,10 +16,10 @@ from rayraft.machine.coordination.holdings import RUN_OWNER, RunTickets
 from rayraft.machine.coordination.ledgers import SHARED, Ledger
 from rayraft.machine.coordination.locks import LockRequest, LockState
 from rayraft.machine.coordination.part_keys import part_key
-from rayraft.machine.coordination.places import PrimitiveState, process_of
+from rayraft.machine.coordination.places import PrimitiveState, batch_of, is_batch, process_of
 from rayraft.machine.coordination.pools import CLOSED, SHARED_POOL
 from rayraft.machine.coordination.queued_calls import is_queued_call, keep_answer
-from rayraft.machine.coordination.queues import QueueState
+from rayraft.machine.coordination.queues import JOB_OVERHEAD_BYTES, QueueState, payload_size
 from rayraft.machine.coordination.registry import KINDS, Primitives
 from rayraft.machine.coordination.retries import Retrying
 from rayraft.machine.coordination.runs import CANCELLED, DEDUPLICATED_COMMANDS, RUNS, TIMED_OUT
@@ -363,6 +363,24 @@ class Coordinator(HandleMembers):
         self._settle(name)
         return job
 
+    @command
+    def take_batch(
+        self, name: str, ticket: str, count: int, max_bytes: float, ttl: float | None, attempts: int
+    ) -> list[Any]:
+        """Take up to ``count`` jobs without waiting, and stop after the one that reaches ``max_bytes``.
+
+        Return the jobs as `take` does, and whether the queue has run out. Each job's ticket is ``ticket`` with its
+        position appended.
+        """
+        jobs: list[Any] = []
+        while len(jobs) < count and max_bytes > 0:
+            job: Any = self.take(name, f"{ticket}{len(jobs)}", False, True, ttl, (), attempts)
+            if not job:
+                return [jobs, True]
+            jobs.append(job)
+            max_bytes -= JOB_OVERHEAD_BYTES + payload_size(job[0])
+        return [jobs, False]
+
     # --- ledgers ------------------------------------------------------------------------------------------------------
 
     @command
@@ -414,13 +432,24 @@ class Coordinator(HandleMembers):
         return done
 
     @command
+    def finish_batch(self, tickets: Sequence[str]) -> None:
+        """Call `finish` for each ticket."""
+        for ticket in tickets:
+            self.finish(ticket)
+
+    @command
     def fail(self, ticket: str, error: str) -> bool:
         """Report that a queue job or batch work item failed. Return whether the caller's request was known."""
         return self._give_back(ticket, error)
 
     @command
     def put_back(self, ticket: str) -> bool:
-        """Requeue the job or work item that the caller holds, without counting the attempt."""
+        """Requeue the job or work item that the caller holds, or all of a batch, without counting the attempt."""
+        if is_batch(ticket):
+            tickets = [each for each in self._tickets.get(process_of(ticket), ()) if batch_of(each) == ticket]
+            for each in tickets:
+                self.put_back(each)
+            return bool(tickets)
         return self._give_back(ticket, None, begun=False) or self.leave(ticket)
 
     @command

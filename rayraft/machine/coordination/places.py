@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import Struct
 from msgspec.structs import astuple
 
 if TYPE_CHECKING:
     from rayraft.machine.coordination.coordinator import Coordinator
+
+BATCH: Final = "~batch:"  # ends the ticket of a request for several jobs, whose own tickets append their positions
 
 
 class PrimitiveState(Struct):
@@ -55,6 +57,16 @@ class PrimitiveState(Struct):
 
     def check(self) -> None:
         raise NotImplementedError
+
+
+def is_batch(ticket: str) -> bool:
+    return ticket.endswith(BATCH)
+
+
+def batch_of(ticket: str) -> str:
+    """Return the ticket of the request that has taken a job together with others, or "" for any other ticket."""
+    request, mark, position = ticket.rpartition(BATCH)
+    return request + mark if mark and position.isdecimal() else ""
 
 
 def process_of(ticket: str) -> str:

@@ -6,6 +6,7 @@ from collections import OrderedDict
 from collections.abc import Hashable, Iterable, Sequence
 from hashlib import blake2b
 from heapq import heappop, heappush
+from math import inf
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from rayraft.errors import Overloaded
@@ -14,7 +15,9 @@ from rayraft.machine.code.former_names import renamed_from
 from rayraft.machine.coordination.indexes import TicketIndex, without_indexes
 from rayraft.machine.coordination.places import process_of
 from rayraft.machine.coordination.retries import Retrying
+from rayraft.machine.pickling.arguments import PLAIN_TYPES, is_flat_container
 from rayraft.machine.retired_keys import RetiredKeys
+from rayraft.machine.sealed import Sealed
 
 if TYPE_CHECKING:
     from rayraft.machine.coordination.coordinator import Coordinator
@@ -25,6 +28,7 @@ Taker: TypeAlias = tuple[Any, ...]
 REMEMBERED: Final = 100_000  # IDs of completed jobs that are kept whatever their age
 ID_LIFETIME_MS: Final = 3_600_000  # of log time, after the job's completion
 MAX_RETIRED_IDS: Final = 10_000_000
+JOB_OVERHEAD_BYTES: Final = 1024  # makes the size limit of a batch limit its number of jobs too
 
 
 class RetiredIds(Retrying, kw_only=True):  # kw_only puts this field last
@@ -59,6 +63,20 @@ def _now_ms() -> int:
 
 def _hash_id(name: str) -> bytes:
     return blake2b(name.encode(errors="surrogatepass"), digest_size=16).digest()
+
+
+def payload_size(value: Any) -> float:
+    """Estimate the size of a job's value, with the same result on every node. An unsealed object is infinite."""
+    kind = type(value)
+    if kind is Sealed:
+        return len(value.data)
+    if kind is str or kind is bytes:
+        return len(value)
+    if kind in PLAIN_TYPES:
+        return 8 + (value.bit_length() // 8 if kind is int else 0)
+    if not is_flat_container(value):
+        return inf
+    return sum(map(payload_size, (*value, *value.values()) if kind is dict else value))
 
 
 @renamed_from("rayraft.machine.coordination.queues.Jobs")
