@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import functools
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import islice
 from typing import Any
 
+import pytest
+
 from rayraft.errors import RayraftError
 from rayraft.machine.objects import ObjectMachine
+from rayraft.machine.sharding import shard as shard_module
 from rayraft.machine.sharding.commands import ASSIGN_SHARD, ROUTING_TABLE
 from rayraft.machine.sharding.routes import HASH_SLOT_COUNT, slot_for_key
 from rayraft.machine.sharding.routing_table import SLOT_IN_TRANSIT, Table
@@ -92,3 +97,11 @@ class Shards:
             machine.attributes.check()
             return result
         return None
+
+
+def use_hash_slots(monkeypatch: pytest.MonkeyPatch, count: int) -> None:
+    """Use ``count`` hash slots, and share no cached slots with tests that have another number."""
+    for name, module in list(sys.modules.items()):
+        if name.startswith(("rayraft.", "tests.machine.")) and "HASH_SLOT_COUNT" in vars(module):
+            monkeypatch.setattr(module, "HASH_SLOT_COUNT", count)
+    monkeypatch.setattr(shard_module, "_initial_slots", functools.cache(shard_module._initial_slots.__wrapped__))

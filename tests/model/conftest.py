@@ -1,6 +1,5 @@
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 from functools import cache, partial
 
@@ -10,6 +9,7 @@ from rayraft.machine.code.modules import StoredSourceLoader
 from rayraft.machine.disk import rows
 from rayraft.machine.sharding.moves import index, pages
 from rayraft.sharding import resharding, transfer
+from tests.machine.shards import use_hash_slots
 from tests.model.programs import Client, Program
 
 HASH_SLOT_COUNT = 16
@@ -23,9 +23,7 @@ def clients(tmp_path_factory: pytest.TempPathFactory) -> Callable[[Program], Cli
 @pytest.fixture(autouse=True)
 def _small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let a few rows cross every limit that gigabytes cross in production."""
-    for name, module in list(sys.modules.items()):
-        if name.startswith("rayraft.") and "HASH_SLOT_COUNT" in vars(module):
-            monkeypatch.setattr(module, "HASH_SLOT_COUNT", HASH_SLOT_COUNT)
+    use_hash_slots(monkeypatch, HASH_SLOT_COUNT)
     monkeypatch.setattr(resharding, "INDEX_BATCH_KEYS", 6)
     monkeypatch.setattr(transfer, "INDEX_BATCH_KEYS", 6)
     monkeypatch.setattr(transfer, "PAGE_BYTES", 400)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import threading
 from collections import Counter
 from collections.abc import Callable
@@ -27,7 +26,7 @@ from rayraft.machine.sharding.routing_table import encode_table
 from rayraft.machine.timer_calls import FIRE_TIMER_COMMAND
 from rayraft.sharding import transfer
 from tests.machine.pickling.test_fallback import Broken, Point
-from tests.machine.shards import Shards
+from tests.machine.shards import Shards, use_hash_slots
 from tests.machine.support import for_both_stores, run
 
 USERS = [f"user-{number}" for number in range(16)]
@@ -43,9 +42,7 @@ def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def _few_slots(monkeypatch: pytest.MonkeyPatch) -> None:
     """A reshard takes the same steps with fewer hash slots, and each step costs much less."""
-    for name, module in list(sys.modules.items()):
-        if name.startswith(("rayraft.", "tests.machine.")) and "HASH_SLOT_COUNT" in vars(module):
-            monkeypatch.setattr(module, "HASH_SLOT_COUNT", 256)
+    use_hash_slots(monkeypatch, 256)
 
 
 @rayraft.by_key("rows", "seen")

@@ -89,7 +89,7 @@ def test_poll_loop_stops_at_the_deadline(clock: list[float], monkeypatch: pytest
 def test_cluster_methods_with_a_timeout_use_the_deadline_decorator() -> None:
     methods = inspect.getmembers(Cluster, inspect.isfunction)
     timed = {name for name, method in methods if "timeout" in inspect.signature(method).parameters and name[0] != "_"}
-    inner = {name: getattr(getattr(Cluster, name), "__wrapped__", None) for name in timed}  # see `normalize_arguments`
-    careless = {name for name in timed - {"leader_report"} if not hasattr(inner[name], "__wrapped__")}
-    assert inner["leader_report"] is not None  # it is internal, so the deadline is its only decorator
+    limited = deadline_from_timeout_argument(lambda timeout: None).__code__
+    inner = {name: inspect.unwrap(getattr(Cluster, name), stop=lambda each: each.__code__ is limited) for name in timed}
+    careless = {name for name in timed if inner[name].__code__ is not limited}
     assert careless == BY_THEMSELVES
