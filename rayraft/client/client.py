@@ -200,6 +200,7 @@ class Client(Pipeline):
         acquired: list[bool] = []
         try:
             if try_acquire(self.lock, LOCK_TIMEOUT_SECONDS, acquired):
+                self.backlog.join_direct_call()
                 self.backlog.commands.close_current_packet()
             returned = [packet for packet in self._drained if not packet.done]
             packets = [packet for packet in self.backlog.commands.packets() + returned if packet.sent_call_count]
@@ -238,6 +239,7 @@ class Client(Pipeline):
         """
         with self.lock:
             self._halt_for_key_move()
+            self.backlog.join_direct_call()
             while self.backlog.commands.sent_requests.keys() - {OPEN_SESSION_REQUEST_NUMBER}:
                 if not self.backlog.wait(SHUTDOWN_CHECK_SECONDS):
                     if is_removed:

@@ -274,15 +274,6 @@ class Packet(Struct, eq=False, weakref=True):
             on_complete, self.on_complete = self.on_complete, None
             on_complete()
 
-    def complete_plain(self, results: list[Any]) -> None:
-        """Do the same as `complete` for a direct call, which only threads wait for, with results that are no errors."""
-        with self._lock:
-            if not self.done:
-                self._decoded = results
-                self.done = True
-            if self._waiters and self._waiters[0].locked():  # the first waiter wakes the next (invariant 4)
-                self._waiters[0].release()
-
     def abort(self, positions: Sequence[int], error: BaseException) -> None:
         """Fail these calls of a closed packet, and withdraw them if they are unsent. The other calls continue."""
         with self._lock:

@@ -22,13 +22,14 @@ from rayraft.links.pieces import ANNOUNCEMENT, AnnouncedFrame, IncomingPieces, O
 from rayraft.links.tls import AnySocket, TlsSocket
 from rayraft.util.buffers import Unjoined, allocate
 
-_HEADER = struct.Struct("<IBQ")  # body size in bytes, kind, call number
-_HEADER_BYTES = _HEADER.size
+HEADER = struct.Struct("<IBQ")  # body size in bytes, kind, call number
+HEADER_BYTES = HEADER.size
 MAX_BODY_BYTES = 1 << 30  # more than a node's largest reply
 READ_BUFFER_BYTES = 256 << 10  # size of a reading thread's buffer, shared by its connections
 LARGE_FRAME_BYTES = 32 << 10  # a larger incomplete body gets its own buffer, to avoid copying it on every read
 MAX_BURST_BYTES = 4 << 20  # per read or send, because a fast peer never makes the socket block
 MAX_SEND_BUFFERS = 512  # the number of buffers that one system call accepts
+MAX_COPIED_BYTES = 4 << 10  # a body up to this size is joined with its header
 MAX_JOINED_BYTES = 256 << 10  # without ``sendmsg``, the most that is copied for one system call
 
 
@@ -91,16 +92,16 @@ class FrameReader:
         "_large_body",
         "_large_bytes_read",
         "_large_end",
-        "_large_frame",
-        "_partial_frame",
         "delivered_pieces",
         "has_piece_counts",
+        "large_frame",
+        "partial_frame",
         "pieces",
     )
 
     def __init__(self) -> None:
-        self._partial_frame = b""
-        self._large_frame: tuple[int, int] | None = None  # kind and number of the frame in ``_large_body``
+        self.partial_frame = b""
+        self.large_frame: tuple[int, int] | None = None  # kind and number of the frame in ``_large_body``
         self._large_body = io.BytesIO()  # positioned after the bytes received so far
         self._large_end = 0  # the position at which that frame ends
         self._large_bytes_read = 0  # a running total over all large frames, by which `read_burst` limits itself
@@ -113,7 +114,7 @@ class FrameReader:
         frames: list[Frame] = []
         limit = self._large_bytes_read + MAX_BURST_BYTES
         while not frames and self._large_bytes_read < limit:
-            if self._large_frame is None:
+            if self.large_frame is None:
                 if not self.pieces.lanes:  # no frame is arriving in pieces either
                     break
                 # The next read goes into ``scratch``, which ``_large_bytes_read`` does not count. Assume a full one.
@@ -121,50 +122,51 @@ class FrameReader:
             frames = self.read(sock, scratch)
         return frames
 
-    @property
-    def has_partial_large_frame(self) -> bool:
-        return self._large_frame is not None
-
     def is_receiving(self, kind: int, number: int) -> bool:
         """Return whether this large frame has begun to arrive."""
-        return self._large_frame == (kind, number) or self.pieces.has_frame(kind, number)
+        return self.large_frame == (kind, number) or self.pieces.has_frame(kind, number)
 
-    def read(self, sock: AnySocket, scratch: memoryview) -> list[Frame]:
+    def read(self, sock: AnySocket, scratch: memoryview, taken: bytes = b"") -> list[Frame]:
         """Read from the socket once and return the frames that are now complete.
 
+        If the owner has already read from the socket, while no frame was incomplete, ``taken`` replaces this read.
         Raise BlockingIOError if there is nothing to read, EOFError at the end of the stream, BrokenFrame or OSError.
         """
-        if self._large_frame is not None:
-            return self._read_large_frame(sock, self._large_frame)
+        if self.large_frame is not None:
+            return self._read_large_frame(sock, self.large_frame)
 
         # Receive into ``scratch``, behind the incomplete frame that the last read left.
-        buffered = len(self._partial_frame)
+        buffered = len(self.partial_frame)
         unfilled = scratch
         if buffered:
-            scratch[:buffered] = self._partial_frame
+            scratch[:buffered] = self.partial_frame
             unfilled = scratch[buffered:]
-        received = sock.recv_into(unfilled)
+        if taken:
+            received = len(taken)
+            unfilled[:received] = taken
+        else:
+            received = sock.recv_into(unfilled)
         if not received:
             raise EOFError
 
         # A shortcut for the usual case: exactly one frame, of a kind that has nothing to do with pieces.
-        if received >= _HEADER_BYTES and not buffered:
-            size, kind, number = _HEADER.unpack_from(scratch)
-            if size + _HEADER_BYTES == received and kind < _LARGE:
-                body = scratch[_HEADER_BYTES:received].tobytes()
+        if received >= HEADER_BYTES and not buffered:
+            size, kind, number = HEADER.unpack_from(scratch)
+            if size + HEADER_BYTES == received and kind < _LARGE:
+                body = scratch[HEADER_BYTES:received].tobytes()
                 return [_new_tuple(Frame, (kind, number, body))]
 
         # Take each complete frame from ``scratch[start:end]``, and keep the rest for the next read.
         frames: list[Frame] = []
         start = 0
         end = buffered + received
-        while end - start >= _HEADER_BYTES:
-            size, kind, number = _HEADER.unpack_from(scratch, start)
+        while end - start >= HEADER_BYTES:
+            size, kind, number = HEADER.unpack_from(scratch, start)
             if size > MAX_BODY_BYTES:
                 raise BrokenFrame(
                     f"the remote process announced a frame of {size} bytes, but at most {MAX_BODY_BYTES} are allowed"
                 )
-            body_start = start + _HEADER_BYTES
+            body_start = start + HEADER_BYTES
             body_end = body_start + size
             if body_end > end:  # the frame is incomplete
                 if size > LARGE_FRAME_BYTES:
@@ -177,7 +179,7 @@ class FrameReader:
                 body = bytes(scratch[body_start:body_end])
                 frames.append(_new_tuple(Frame, (kind, number, body)))
             start = body_end
-        self._partial_frame = bytes(scratch[start:end])
+        self.partial_frame = bytes(scratch[start:end])
         return frames
 
     def _consume(self, kind: int, number: int, body: memoryview) -> list[Frame]:
@@ -226,7 +228,7 @@ class FrameReader:
         """Have the next reads go straight into this frame's buffer. ``begun`` is the part that has already arrived."""
         # A piece's number is its lane, and it continues the buffer of the frame that it belongs to.
         body = self._body_for_piece(number, size) if kind == _PIECE else allocate(size)
-        self._large_frame = (kind, number)
+        self.large_frame = (kind, number)
         self._large_body = body
         self._large_end = body.tell() + size
         body.write(begun)
@@ -249,7 +251,7 @@ class FrameReader:
         body.seek(filled)
         if filled < self._large_end:
             return []
-        self._large_frame = None
+        self.large_frame = None
         self._large_body = io.BytesIO()
         if kind == _PIECE:
             return self._end_piece(lane=number)
@@ -261,9 +263,9 @@ class TlsFrameReader(FrameReader):
 
     __slots__ = ()
 
-    def read(self, sock: AnySocket, scratch: memoryview) -> list[Frame]:
+    def read(self, sock: AnySocket, scratch: memoryview, taken: bytes = b"") -> list[Frame]:
         """Like `FrameReader.read`, but continue until TLS has no buffered bytes left."""
-        frames = FrameReader.read(self, sock, scratch)
+        frames = FrameReader.read(self, sock, scratch, taken)
         try:
             while sock.has_unread:  # type: ignore[union-attr]
                 frames += FrameReader.read(self, sock, scratch)
@@ -299,6 +301,7 @@ class FrameWriter:
         "_max_whole_bytes",
         "_reported_pieces",
         "_send",
+        "_send_whole",
         "_sends_pieces",
         "buffered_bytes",
         "pieces",
@@ -306,6 +309,7 @@ class FrameWriter:
 
     def __init__(self, sock: AnySocket) -> None:
         self._send = getattr(sock, "sendmsg", None) or partial(_send_joined, sock)
+        self._send_whole = sock.send  # cheaper than ``sendmsg``, if copying the parts costs little
         self._buffers: deque[memoryview] = deque()
         self.buffered_bytes = 0  # buffered and not yet sent, without the frames that wait in ``pieces``
         self.pieces = OutgoingPieces()
@@ -340,21 +344,22 @@ class FrameWriter:
 
     def put(self, kind: int, number: int, body: bytes) -> None:
         """Send a frame, or as much of it as the socket accepts now. Raise OSError."""
-        if len(body) > self._max_whole_bytes:
+        size = len(body)
+        if size > self._max_whole_bytes:
             self._put_large(kind, number, body)
             return
-        header = _HEADER.pack(len(body), kind, number)
+        header = HEADER.pack(size, kind, number)
         if self._buffers:  # the frame must not overtake them
             self._buffer(header)
             self._buffer(body)
             return
         try:
-            sent = self._send((header, body))
+            sent = self._send_whole(header + body) if size <= MAX_COPIED_BYTES else self._send((header, body))
         except BlockingIOError:
             sent = 0
-        if sent < _HEADER_BYTES + len(body):  # keep the rest for `flush`
+        if sent < HEADER_BYTES + size:  # keep the rest for `flush`
             self._buffer(header, sent)
-            sent_of_body = max(0, sent - _HEADER_BYTES)
+            sent_of_body = max(0, sent - HEADER_BYTES)
             self._buffer(body, sent_of_body)
 
     def _put_large(self, kind: int, number: int, body: bytes | Unjoined) -> None:
@@ -370,11 +375,11 @@ class FrameWriter:
     def _put_parts(self, kind: int, number: int, body: Unjoined) -> None:
         """Buffer a frame without joining its parts, and start to send it unless earlier bytes are waiting."""
         was_empty = not self._buffers
-        self._buffer(_HEADER.pack(len(body), kind, number))
+        self._buffer(HEADER.pack(len(body), kind, number))
         for part in body.parts:
             self._buffer(part)
         if was_empty:
-            self._send_buffered(_HEADER_BYTES + MAX_BURST_BYTES)
+            self._send_buffered(HEADER_BYTES + MAX_BURST_BYTES)
 
     def _buffer(self, data: bytes | memoryview, sent: int = 0) -> None:
         """Buffer what follows the first ``sent`` bytes of ``data``."""

@@ -3,9 +3,9 @@
 A link numbers its calls in increasing order, and each reply carries the number of its call. A large frame may travel
 in *pieces*, between which small frames pass (`rayraft.links.pieces`).
 
-The `LinkThread` reads replies in the background, but a caller that blocks reads its own if it can. On Linux it uses an
+The `LinkThread` reads replies in the background, but on Linux a caller that blocks reads its own. It uses an
 `ExclusiveWait`, and the link is from then on *exclusive*: both threads watch the socket, and the kernel wakes only one
-of them. Otherwise the caller has the `LinkThread` ignore the socket while it reads.
+of them. The `LinkThread` never stops watching, so a caller that runs a signal handler meanwhile holds up no reply.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from typing import Any, Final, TypeAlias
 
 from msgspec import Struct
 
-from rayraft.links.frames import Frame, FrameWriter, Kind, new_frame_reader, new_read_buffer
-from rayraft.links.poller import READABLE, WRITABLE, PortablePoller, new_poll, new_poller
+from rayraft.links.frames import HEADER, HEADER_BYTES, Frame, FrameWriter, Kind, new_frame_reader, new_read_buffer
+from rayraft.links.poller import READABLE, WRITABLE, PortablePoller, new_poller
 from rayraft.links.round_trips import is_kernel_sending, min_round_trip
 from rayraft.links.tls import AnySocket
 from rayraft.util.per_process import PerProcess, current_process, reset_after_fork
@@ -33,19 +33,15 @@ from rayraft.util.per_process import PerProcess, current_process, reset_after_fo
 log = logging.getLogger("rayraft")
 ReplyCallback: TypeAlias = Callable[[bytes | BaseException], None]
 
-# How long a caller reads its own reply from the socket. Meanwhile it misses a reply that arrives by another route, as
-# after a leader change: a killed leader's connection may stay open until after its successor is elected.
-INLINE_READ_SECONDS = 0.005
-# The same with an `ExclusiveWait`, which such a reply interrupts. Afterwards the caller must check for cancellation.
-EXCLUSIVE_READ_SECONDS = 0.1
-SMALL_REPLY_BYTES = 4096  # a read that returns only such a reply has not filled any buffer, so it emptied the socket
+INLINE_READ_SECONDS = 0.1  # how long a caller reads its own reply. Afterwards it must check for cancellation.
+SMALL_READ_BYTES = 4096  # what a caller reads at first. A read that returns less has emptied the socket.
+_SMALL_REPLY_BYTES = SMALL_READ_BYTES - HEADER_BYTES
 MAX_BUFFERED_BYTES = 64 << 20  # above this, the remote process is stalled and gets no more calls
 _REPLY = int(Kind.REPLY)
 _NO_CALL = 0  # calls are numbered from 1
 _PINGS_PER_PROBE = 2  # see `Link._is_ping_pending`
 _EXCLUSIVE_WAIT_DESCRIPTORS = 2  # an `ExclusiveWait` polls the socket and its own wakeups
 # The events that the `LinkThread` handles for a link.
-NO_EVENTS = 0
 READ = READABLE
 READ_WRITE = READABLE | WRITABLE
 # The flag that an `ExclusiveWait` needs, or 0 if this platform cannot support one.
@@ -106,12 +102,9 @@ class Link:
         self._read_lock: Any = threading.RLock()  # never reentered, but it knows its owner after Ctrl-C
         self._call_numbers = itertools.count(1)
         self._calls: dict[int, ReplyCallback] = {}  # in flight, by number
-        self._readable = new_poll()
-        self._readable.register(self.fd, READABLE)
         self._thread = link_thread()
         self._exclusive_wait: ExclusiveWait | None = None  # created on first use, because it takes two descriptors
-        self._wait_lock: Any = threading.RLock()  # held by the caller that uses it
-        self._awaited_number = _NO_CALL  # that caller's call
+        self._awaited_number = _NO_CALL  # the call whose caller uses it
         self.is_exclusive = False  # whether the `LinkThread` registers the socket with ``EPOLLEXCLUSIVE``
         self.lost = False
         self._thread.add(self)
@@ -245,53 +238,6 @@ class Link:
 
     # --- replies ------------------------------------------------------------------------------------------------------
 
-    def read_until_reply(self, call: LinkCall, timeout_s: float) -> None:
-        """Read replies on this thread until the call completes, unless another thread does or it takes too long.
-
-        An early return loses nothing: the `LinkThread` delivers every reply that this thread does not read.
-        """
-        wait_lock = self._wait_lock
-        number = call.number
-        if wait_lock._is_owned() or self._read_lock._is_owned():  # a callback or a signal handler is making a call
-            return
-        wait = None
-        if hasattr(select, "epoll"):  # gevent removes epoll, possibly after this link was opened
-            wait = self._exclusive_wait
-            if wait is None:
-                wait = self._open_exclusive_wait()
-        if wait is None:
-            self._read_instead_of_thread(number, time.monotonic() + min(timeout_s, INLINE_READ_SECONDS))
-            return
-        seconds_left = timeout_s if timeout_s < EXCLUSIVE_READ_SECONDS else EXCLUSIVE_READ_SECONDS  # `min` is slower
-        deadline = time.monotonic() + seconds_left
-        is_drained = True  # False while bytes that woke this thread may be unread
-        try:
-            if not wait_lock.acquire(False):  # another caller is waiting on the socket
-                return
-            self._awaited_number = number
-            while number in self._calls and not call.is_interrupted and seconds_left > 0:
-                is_drained = False
-                events = wait.poll(seconds_left, _EXCLUSIVE_WAIT_DESCRIPTORS)
-                if not events:
-                    break
-                if not self._read_lock.acquire(False):  # the `LinkThread` is reading
-                    break
-                is_drained = self._read()
-                self._read_lock.release()
-                seconds_left = deadline - time.monotonic()
-            self._awaited_number = _NO_CALL
-            if not is_drained:
-                self._register_again()
-            wait_lock.release()
-        except BaseException:  # unlike ``finally``, this also covers Ctrl-C during the cleanup above
-            if self._read_lock._is_owned():
-                self._read_lock.release()
-            if wait_lock._is_owned():
-                self._awaited_number = _NO_CALL
-                wait_lock.release()
-                self._register_again()
-            raise
-
     def _open_exclusive_wait(self) -> ExclusiveWait | None:
         """Create the link's `ExclusiveWait`. Return None if that is unsupported or fails, or if the link has closed."""
         if not self._thread.supports_exclusive:
@@ -315,38 +261,17 @@ class Link:
             needs_flush = self._writer.buffered_bytes or self._write_error
             self._thread.watch(self, READ_WRITE if needs_flush else READ)
 
-    def wake_caller(self, number: int) -> None:
-        """Wake the other thread, if any, that is in `read_until_reply` for this call."""
-        if self._awaited_number != number or self._wait_lock._is_owned():
-            return
-        wait = self._exclusive_wait  # read once, because `close` may clear it
-        if wait is not None:
-            wait.wake()
+    def _end_wait(self, number: int, *, is_drained: bool) -> None:
+        if self._awaited_number == number:
+            self._awaited_number = _NO_CALL
+        if not is_drained:
+            self._register_again()
 
-    def _read_instead_of_thread(self, number: int, deadline: float) -> None:
-        """The portable form of `read_until_reply`: the `LinkThread` ignores the socket meanwhile."""
-        lock = self._read_lock
-        # A link stays exclusive even if its `ExclusiveWait` can no longer be used. Its registration may then change
-        # only under the write lock, which the code below does not take, so leave the reply to the `LinkThread`.
-        if self.is_exclusive:
-            return
-        try:
-            if not lock.acquire(False):  # another thread is reading
-                return
-            self._thread.watch(self, NO_EVENTS)
-            while number in self._calls and not self.lost:
-                milliseconds_left = (deadline - time.monotonic()) * 1000
-                if milliseconds_left <= 0:
-                    break
-                if self._readable.poll(milliseconds_left):
-                    self._read()
-            self._thread.watch(self, READ_WRITE if self._writer.buffered_bytes else READ)
-            lock.release()
-        except BaseException:  # unlike ``finally``, this also covers Ctrl-C during the cleanup above
-            if lock._is_owned():
-                lock.release()
-                self._thread.watch(self, READ_WRITE)
-            raise
+    def wake_caller(self, number: int) -> None:
+        """Wake the thread, if any, that is in `LinkCall.wait` for this call."""
+        wait = self._exclusive_wait  # read once, because `close` may clear it
+        if wait is not None and self._awaited_number == number:
+            wait.wake()
 
     def read(self) -> None:
         """Read the replies that have arrived, unless a caller is reading."""
@@ -359,17 +284,29 @@ class Link:
             if number != _NO_CALL and number not in self._calls:  # this thread has read the reply that a caller awaits
                 self.wake_caller(number)
 
-    def _read(self) -> bool:
-        """Read once and deliver the replies. Return True only if that has certainly emptied the socket."""
+    def _read(self, awaited: int = _NO_CALL) -> bool:
+        """Read once and deliver the replies. Return True only if that has certainly emptied the socket.
+
+        ``awaited`` is this thread's own call. Its reply skips the `FrameReader` if it is small and arrives alone.
+        """
         self.was_active = True
         done = None  # the callback being delivered, for the Ctrl-C handler below
+        taken = b""
         try:
-            frames = self._reader.read(self._sock, self._read_buffer)
+            if awaited and not self._reader.partial_frame and self._reader.large_frame is None:
+                taken = self._sock.recv(SMALL_READ_BYTES)
+                size = len(taken) - HEADER_BYTES
+                if 0 <= size < _SMALL_REPLY_BYTES and HEADER.unpack_from(taken) == (size, _REPLY, awaited):
+                    self._last_reply_number = awaited
+                    done = self._calls.get(awaited)  # before ``pop``, whose result Ctrl-C could discard
+                    if done is not None and self._calls.pop(awaited, None) is not None:
+                        done(taken[HEADER_BYTES:])
+                    return True
+            frames = self._reader.read(self._sock, self._read_buffer, taken)
             # Part of a frame or a reply counts as progress for `is_in_transit`. A heartbeat, for example, does not.
             if not frames or frames[0].kind == _REPLY:
                 self._progress_at = time.monotonic()
-            had_piece_counts = self._reader.has_piece_counts  # pieces, or an acknowledgment of them, have arrived
-            if had_piece_counts:
+            if self._reader.has_piece_counts:  # pieces, or an acknowledgment of them, have arrived
                 self._exchange_piece_counts()
             for frame in frames:
                 if frame.kind != _REPLY:
@@ -383,10 +320,6 @@ class Link:
                     if is_claimed:
                         _deliver(done, frame.body)
                 done = None
-            # One small frame cannot fill the receive buffer, so a read that returns only that has emptied the socket.
-            is_one_small_frame = len(frames) == 1 and len(frames[0].body) <= SMALL_REPLY_BYTES
-            more_may_follow = had_piece_counts or self._reader.has_partial_large_frame
-            return is_one_small_frame and not more_may_follow
         except BlockingIOError:
             pass
         except EOFError:
@@ -467,8 +400,45 @@ class LinkCall(Struct):
         self.pongs_at += (time.monotonic(),)
 
     def wait(self, timeout_s: float = INLINE_READ_SECONDS) -> None:
-        """Receive the reply on this thread if it arrives soon, and within ``timeout_s``."""
-        self.link.read_until_reply(self, timeout_s)
+        """Receive the reply on this thread, unless another thread does or it takes too long.
+
+        An early return loses nothing: the `LinkThread` delivers every reply that this thread does not read.
+        """
+        link = self.link
+        number = self.number
+        read_lock = link._read_lock
+        if read_lock._is_owned():  # a callback or a signal handler is making a call
+            return
+        if not hasattr(select, "epoll"):  # gevent removes epoll, possibly after this link was opened
+            return
+        wait = link._exclusive_wait or link._open_exclusive_wait()
+        if wait is None:
+            return
+        seconds_left = timeout_s if timeout_s < INLINE_READ_SECONDS else INLINE_READ_SECONDS  # `min` is slower
+        deadline = time.monotonic() + seconds_left
+        is_drained = True  # False while bytes that woke this thread may be unread
+        try:
+            # One caller waits at a time. If two get past this check together, one may wait out its `seconds_left`.
+            while not link._awaited_number and seconds_left > 0:
+                link._awaited_number = number  # before the next check, so that no wakeup is missed
+                if number not in link._calls or self.is_interrupted:
+                    break
+                is_drained = False
+                events = wait.poll(seconds_left, _EXCLUSIVE_WAIT_DESCRIPTORS)
+                if not events or not read_lock.acquire(False):  # too late, or the `LinkThread` is reading
+                    break
+                link._awaited_number = _NO_CALL  # so that the reply's callback does not wake this thread
+                is_drained = link._read(number)
+                read_lock.release()
+                if is_drained:
+                    return
+                seconds_left = deadline - time.monotonic()
+            link._end_wait(number, is_drained=is_drained)
+        except BaseException:  # unlike ``finally``, this also covers Ctrl-C during the cleanup above
+            if read_lock._is_owned():
+                read_lock.release()
+            link._end_wait(number, is_drained=False)
+            raise
 
     def interrupt(self) -> None:
         """End `wait` early, from any thread."""
@@ -508,7 +478,7 @@ class LinkThread:
             self._poller.unregister(link.fd)
 
     def watch(self, link: Link, events: int) -> None:
-        """Set the events to handle for a link: reads, reads and buffered writes, or none while a caller reads."""
+        """Set the events to handle for a link: reads, or reads and buffered writes."""
         if link.lost:
             return
         try:  # `contextlib.suppress` would cost more than the call

@@ -144,6 +144,9 @@ class TlsSocket:
             sent += count
         return sent
 
+    def send(self, data: bytes) -> int:
+        return self.sendmsg((data,))
+
     def sendall(self, data: bytes) -> None:
         """Send a handshake message. The socket must be blocking."""
         with self._lock:

@@ -16,6 +16,7 @@ from rayraft.links.hub import Connection, Hub, listen
 from rayraft.links.link import Link, LinkLost
 
 ME = LinkParty(1, 1)
+NO_EVENTS = 0  # makes the link thread ignore a link
 Answer = Callable[[Connection, Frame], None]
 
 

@@ -20,7 +20,7 @@ from tests.support import until
 @pytest.mark.skipif(not EXCLUSIVE, reason="it needs epoll")
 @pytest.mark.parametrize("event", ["another route", "close", "more than one read"])
 def test_wait_ends_at_once(event: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "EXCLUSIVE_READ_SECONDS", 60.0)
+    monkeypatch.setattr(module, "INLINE_READ_SECONDS", 60.0)
     monkeypatch.setattr(module, "new_read_buffer", lambda: memoryview(bytearray(6000)))
     near, far = socket.socketpair()
     near.setblocking(False)

@@ -17,9 +17,10 @@ import pytest
 from rayraft.client.process.interrupts import SafeEvent
 from rayraft.client.waiting import WaitableFuture
 from rayraft.links.frames import FrameWriter, Kind
-from rayraft.links.link import NO_EVENTS, READ, Link, LinkLost
+from rayraft.links.link import READ, Link, LinkLost
 from tests.client.process.test_interrupts import serve
 from tests.client.support import WAIT_TIMEOUT, Scripted, scenario
+from tests.links.support import NO_EVENTS
 
 
 def interrupted_at(point: int, function: Callable[[], Any]) -> bool:

@@ -13,9 +13,10 @@ from typing import Any
 import pytest
 
 from rayraft.links.frames import FrameWriter, Kind
-from rayraft.links.link import NO_EVENTS, Link, LinkCall, LinkLost
+from rayraft.links.link import Link, LinkCall, LinkLost
 from rayraft.machine.api.change_feed import Poll
 from tests.client.support import WAIT_TIMEOUT, scenario_in_session
+from tests.links.support import NO_EVENTS
 from tests.support import until
 
 LONG = 3600.0

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 import time
 
 from rayraft.client.config import MAX_REQUEST_BYTES, ClientConfig
@@ -10,8 +9,10 @@ from rayraft.client.hints import call_too_large_error
 from rayraft.client.process.interrupts import SafeCondition, wait_for
 from rayraft.client.process.owner import CallOwner
 from rayraft.client.reads import Reads
+from rayraft.client.requests.direct import DirectCall, DirectRoute
 from rayraft.client.requests.lane import CallLane
 from rayraft.client.requests.node_errors import NodeErrors, copy_error
+from rayraft.client.requests.thread import ClientThread
 from rayraft.client.results import Packet
 from rayraft.errors import BadCall, Overloaded
 
@@ -51,20 +52,38 @@ class Backlog:
 
     1. ``calls`` and ``size`` are the totals of all lanes. Whoever adds a call to a lane also adds it to them.
     2. `admit` keeps them within `ClientConfig.max_open_calls` and `max_open_bytes`.
+    3. ``direct_call`` counts in the totals too. Call `join_direct_call` before using a lane's requests in flight;
+       `lanes` does so.
     """
 
-    def __init__(self, config: ClientConfig, node_errors: NodeErrors, lock: threading.RLock) -> None:
+    def __init__(self, config: ClientConfig, node_errors: NodeErrors, thread: ClientThread) -> None:
+        self._thread = thread
         self._config, self._node_errors = config, node_errors
         self.commands = CallLane(node_errors)
         self.queries: dict[Reads, CallLane] = {}
+        self.direct_routes: dict[Reads | None, DirectRoute] = {}  # valid until the general path is used
+        self.direct_call: DirectCall | None = None
         self.calls = self.size = 0  # the size is in bytes
         self.new_call_error: BaseException | None = None  # why new calls are rejected
-        self.changed = SafeCondition(lock)  # notified when calls complete, are rerouted or start to be rejected
+        self.changed = SafeCondition(thread.lock)  # notified when calls complete, are rerouted or start to be rejected
         self.blocked_callers = 0  # callers waiting for capacity
 
     def check_invariants(self) -> None:
         assert self.calls == sum(len(packet.calls) for packet in self.packets()), "1: the call count is wrong"
         assert self.size == sum(packet.size for packet in self.packets()), "1: the byte count is wrong"
+
+    def join_direct_call(self) -> None:
+        """Put the direct call, if any, into its lane as an ordinary request in flight, and schedule its retry.
+
+        Also forget the direct routes, because what follows may change the lanes or the leader.
+        """
+        direct = self.direct_call
+        if direct is not None:
+            sent = direct.new_request()
+            self._thread.wake_by(sent.next_attempt_at)
+            # One statement, so that Ctrl-C arrives either before or after it.
+            direct.request, direct.lane.sent_requests[sent.number], self.direct_call = sent, sent, None
+        self.direct_routes.clear()
 
     def lane(self, reads: Reads | None) -> CallLane:
         """Return the call queue for a read consistency level, creating it if necessary.
@@ -74,10 +93,12 @@ class Backlog:
         if reads is None:
             return self.commands
         if reads not in self.queries and len(self.queries) >= MAX_LANES:
+            self.join_direct_call()
             self.queries = {reads: lane for reads, lane in self.queries.items() if lane.packets()}
         return self.queries.setdefault(reads, CallLane(self._node_errors, reads))
 
     def lanes(self) -> list[CallLane]:
+        self.join_direct_call()
         return [self.commands, *self.queries.values()]
 
     def packets(self) -> list[Packet]:
@@ -111,6 +132,7 @@ class Backlog:
 
     def wait(self, timeout_s: float) -> bool:
         """Release the lock until capacity is freed. Return False if none is freed within ``timeout_s`` seconds."""
+        self.join_direct_call()  # so that its reply notifies this thread
         self.blocked_callers += 1
         try:
             return wait_for(self.changed.wait, timeout_s)

@@ -60,7 +60,7 @@ class LeaderTracker:
         self._rng = rng
         self.term = 0
         self.leader: NodeId = NO_NODE
-        self._suspected_node: NodeId = NO_NODE  # the known leader, if it has just failed or denied being the leader
+        self.suspected_node: NodeId = NO_NODE  # the known leader, if it has just failed or denied being the leader
         self._avoid_until: dict[NodeId, float] = {}  # nodes whose last call failed, and until when to avoid them
         self._nodes: Sequence[NodeId] = ()  # the members when the watched nodes were chosen
         self._watch_due: dict[NodeId, float] = {}  # the watched nodes, and when to watch each of them again
@@ -86,24 +86,24 @@ class LeaderTracker:
             self._endpoints.refresh()
             return False
         if term == self.term and self.leader == leader:
-            self._suspected_node = NO_NODE  # another node confirms this leader, so try it again
+            self.suspected_node = NO_NODE  # another node confirms this leader, so try it again
             return False
         # One statement, so that Ctrl-C cannot leave the new term with the old leader.
         self.term, self.leader = term, leader
-        self._suspected_node = NO_NODE
+        self.suspected_node = NO_NODE
         return True
 
     def record_success(self, node: NodeId) -> None:
         """Record that ``node`` served a call and is therefore the leader."""
         if self.leader == NO_NODE:
             self.leader = node
-        if self._suspected_node == node:
-            self._suspected_node = NO_NODE
+        if self.suspected_node == node:
+            self.suspected_node = NO_NODE
 
     def suspect_node(self, node: NodeId) -> None:
         """Record that a call to ``node`` failed, or that it is not the leader."""
         if node == self.leader:
-            self._suspected_node = node
+            self.suspected_node = node
 
     def record_failure(self, node: NodeId, now: float) -> None:
         """Record that a call to ``node`` failed or timed out."""
@@ -128,9 +128,9 @@ class LeaderTracker:
 
     def target_node(self, now: float) -> NodeId:
         """Return the leader or, if it is unknown or unresponsive, another node that may redirect to it."""
-        if self.leader != NO_NODE and self.leader != self._suspected_node:
+        if self.leader != NO_NODE and self.leader != self.suspected_node:
             return self.leader
-        return self._next_node(now, exclude={self._suspected_node})
+        return self._next_node(now, exclude={self.suspected_node})
 
     def read_target_node(self, now: float, too_stale: Collection[NodeId]) -> NodeId:
         """Return a node for a query that any node can serve. Prefer the leader if other nodes were ``too_stale``."""

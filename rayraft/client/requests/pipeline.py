@@ -15,18 +15,18 @@ from __future__ import annotations
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from functools import partial
 from time import monotonic
 from typing import Any
 from weakref import ref
 
 from rayraft.client.config import MAX_REQUEST_BYTES, ClientConfig
-from rayraft.client.endpoints import Endpoints, PendingReply
+from rayraft.client.endpoints import Endpoints
 from rayraft.client.hints import is_in_finalizer, reject_in_signal_handler
 from rayraft.client.other_python import OtherPython, other_python
 from rayraft.client.process.owner import CallOwner
 from rayraft.client.reads import LINEARIZABLE, Reads
 from rayraft.client.requests.backlog import Backlog, check_call_size
+from rayraft.client.requests.direct import MAX_DIRECT_BYTES, ONLY_CALL, DirectCall, DirectRoute
 from rayraft.client.requests.lane import MAX_HELD_COMMAND_PACKETS, CallLane, HeldQueries, SentRequest
 from rayraft.client.requests.node_errors import NodeErrors
 from rayraft.client.requests.ordering import (
@@ -40,26 +40,19 @@ from rayraft.client.requests.ordering import (
 from rayraft.client.requests.sender import RequestSender
 from rayraft.client.requests.session import ClientSession
 from rayraft.client.requests.thread import ClientThread
-from rayraft.client.results import Packet, Reply, Result
+from rayraft.client.results import Packet, Result
 from rayraft.client.trace import CommandTrace
 from rayraft.errors import BadCall, CommandTimeout, Overloaded
 from rayraft.machine.ambient.submissions import refuse_call_to_group
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
-from rayraft.machine.calls import decode_calls
+from rayraft.machine.calls import decode_calls, decode_results, unwrap_result, warn_once
+from rayraft.machine.pickling.arguments import PLAIN_TYPES
 from rayraft.machine.pickling.portable import THIS_PYTHON
-from rayraft.machine.wire.requests import (
-    NEW_SESSION,
-    Status,
-    encode_request,
-)
+from rayraft.machine.wire.requests import NEW_SESSION, encode_lone_request
 from rayraft.raft.types import NO_NODE
 from rayraft.util.per_process import current_process
 
-MAX_DIRECT_BYTES = 32 << 10  # for a call or a reply; the cost of a larger one is in its bytes
-_PLAIN_REPLY = bytes([Status.OK, 0x91])  # success, and a MessagePack list of one result
-_UNUSED_LOCK: Any = None  # a decoded `Reply` needs none
-_ONLY_CALL = 0  # the position of a direct call in its packet
-_FIRST_ATTEMPT = 1
+_MSGPACK_LIST_OF_ONE = 0x91
 
 
 class Pipeline(ABC):
@@ -69,8 +62,7 @@ class Pipeline(ABC):
     sends it in the `ClientSession`, and retries it on the `ClientThread`.
 
     1. ``lock`` protects all parts. It is acquired at each entry point: a call, a reply, or `_run_due_work`.
-    2. The direct path leaves the same state as `send`: one sealed packet in one `SentRequest`. Retries, timeouts,
-       closing and the repair after Ctrl-C therefore need no special case.
+    2. A `DirectCall` counts in the backlog's totals, but is in no lane until something else needs to see it.
     """
 
     def __init__(
@@ -82,11 +74,11 @@ class Pipeline(ABC):
         self.process = current_process()
         self.lock = lock  # reentrant, because a reply may arrive within the call that sends the request
         self.node_errors = NodeErrors()
-        self.backlog = Backlog(config, self.node_errors, lock)
-        self.session = ClientSession(self.backlog.commands, clock)
         self.query_order = QueryOrder()
-        self.other_level: Pipeline | None = None  # the client for the same handles at the other ``durability``
         self.thread = ClientThread(lock, self._run_due_work, after_callback=self.query_order.wake_clients)
+        self.backlog = Backlog(config, self.node_errors, self.thread)
+        self.session = ClientSession(self.backlog.commands, clock)
+        self.other_level: Pipeline | None = None  # the client for the same handles at the other ``durability``
         self.sender = RequestSender(
             endpoints,
             config,
@@ -347,145 +339,86 @@ class Pipeline(ABC):
         """
         if APPLY_CONTEXT.entry_services is not None:
             refuse_call_to_group()
+        backlog = self.backlog
         # The general path handles concurrent calls, a forked child, and a call from inside the client.
-        if self.backlog.calls or not self.process.flag[0] or self.lock._is_owned():  # type: ignore[attr-defined]
+        if backlog.calls or not self.process.flag[0] or self.lock._is_owned():  # type: ignore[attr-defined]
             return self.send(call, timeout_s, reads, owner, waits=True).result()
         if self.other_level is not None:
             self.other_level.wait_for_own_calls(reads, timeout_s)
-        now = monotonic()
-        size = len(call)
-        deadline = now + timeout_s
-        packet = Packet(  # by position, which is faster than by keyword
-            self.node_errors,
-            [call],
-            1,  # sent_call_count
-            size,
-            True,  # sealed
-            timeout_s,
-            deadline,
-            {_ONLY_CALL: owner},
-            {_ONLY_CALL},  # retrieved: this caller gets any error, so it is not logged
-        )
-        sent = None  # stays None if the call needs the general path, which also raises a closed owner's error
+        direct = reader = None
         try:
             with self.lock:
-                is_owner_closed = owner and owner.error
-                if not is_owner_closed:
-                    sent = self._send_directly(packet, call, size, reads, now)
-            reader = packet.reader
-            if reader is not None:  # receive the reply on this thread
-                if not packet.done:
-                    reader.wait(timeout_s)
-                packet.reader = None
-        except BaseException:  # Ctrl-C: leave the reply to a background thread
-            reader = packet.reader
+                # 1. Build the request, unless the call needs the general path.
+                data = b""
+                route = backlog.direct_routes.get(reads) or self._find_direct_route(reads)
+                is_refused = backlog.new_call_error is not None or (owner and owner.error)
+                needs_check = self.gateway is not None and self.gateway.python != THIS_PYTHON
+                if route is not None and not backlog.calls and not is_refused and not needs_check:
+                    lane, node, max_size, max_idle_s = route
+                    size = len(call)
+                    number = lane.last_request_number + 1
+                    if reads is None:
+                        session = self.session
+                        first_sent_at = session.clock()
+                        is_session_fresh = session.id != NEW_SESSION and first_sent_at - session.used_at <= max_idle_s
+                        if size <= max_size and is_session_fresh:
+                            data = encode_lone_request(session.id, number, call)
+                    elif size <= max_size and not tracked_commands():  # or it may have to wait for them
+                        first_sent_at = 0.0  # matters only for commands
+                        data = lane.direct_prefix + call
+
+                # 2. Record it as the only pending call, and send it.
+                if data:
+                    send = self.endpoints.submit if reads is None else self.endpoints.query
+                    now = monotonic()
+                    direct = DirectCall(self, lane, number, node, call, data, timeout_s, owner, now, first_sent_at)
+                    # One statement, so that Ctrl-C cannot leave a number without its request.
+                    backlog.direct_call, lane.last_request_number, backlog.calls, backlog.size = direct, number, 1, size
+                    direct.reader = reader = send(node, data, direct.on_reply)
+                    direct.is_in_flight = True
+
+            # 3. Receive the reply on this thread, or else join the general path.
             if reader is not None:
-                packet.reader = None
+                reader.wait(timeout_s)
+            packet = None if direct is None or direct.answer else direct.stop_reading()
+        except BaseException:  # Ctrl-C: leave the reply to a background thread
+            if direct is not None:
+                direct.stop_reading()
+                if not direct.is_in_flight:
+                    self.sender.repair_after_interrupt()
+            if reader is not None:
                 reader.detach()
             raise
-        if sent is None:
+        if direct is None:
             return self.send(call, timeout_s, reads, owner, waits=True).result()
+        if packet is None:
+            encoded = direct.answer[1:]
+            is_plain = encoded[0] == _MSGPACK_LIST_OF_ONE
+            [result] = decode_calls(encoded) if is_plain else decode_results(encoded, warn_once)
+            return result if type(result) in PLAIN_TYPES else unwrap_result(result)
         if not packet.done:  # the reply is slow, or the request is being retried
-            arrived = packet.wait(max(0.0, deadline - monotonic()))
+            arrived = packet.wait(max(0.0, packet.deadline - monotonic()))
             if not arrived:
-                packet.time_out((_ONLY_CALL,), timeout_s)
-        return packet.outcome(_ONLY_CALL)
+                packet.time_out((ONLY_CALL,), timeout_s)
+        return packet.outcome(ONLY_CALL)
 
-    def _send_directly(
-        self, packet: Packet, call: bytes, size: int, reads: Reads | None, now: float
-    ) -> SentRequest | None:
-        """Send the packet to the leader. Return None, and change nothing, if it needs the general path."""
-        config = self.config
+    def _find_direct_route(self, reads: Reads | None) -> DirectRoute | None:
+        """Return a direct call's lane, its node, its largest size, and how many seconds its session may have been idle.
+
+        Return None if the call needs the general path. The result is kept until that path is next used.
+        """
         backlog = self.backlog
-        session = self.session
         lane = backlog.commands if reads is None else backlog.queries.get(reads)
-        if lane is None or backlog.calls or backlog.new_call_error is not None:
-            return None  # the lane is new, or the client is busy or refuses calls
-        if size > MAX_DIRECT_BYTES or size > config.max_call_bytes:
-            return None
+        if lane is None or backlog.calls or (reads is not None and not lane.direct_prefix):
+            return None  # the lane is new, the client is busy, or the read mode has no direct form
         coalescer = lane.coalescer
         if coalescer.expected_callers or coalescer.pipelined or coalescer.cooldown_rounds or lane.pacer.interval:
             return None  # the lane has recently carried concurrent calls
-        if self.gateway is not None and self.gateway.python != THIS_PYTHON:
-            return None  # the call needs `check_calls`
-
-        # Build the request.
-        number = lane.last_request_number + 1
-        node = self.sender.leader_tracker.target_node(now)
-        send: Callable[..., PendingReply | None]
-        if reads is None:
-            first_sent_at = session.clock()
-            if session.id == NEW_SESSION or first_sent_at - session.used_at > config.session_ttl / 2:
-                return None  # the session is not open yet, or may expire soon
-            last_answered = number - 1  # no other call is pending
-            send = self.endpoints.submit
-            data = encode_request(session.id, number, last_answered, packet.calls)
-            sent = SentRequest(number, [packet], data, first_sent_at, now)
-        else:
-            if not lane.direct_prefix or tracked_commands():
-                return None  # its read mode has no direct form, or it may have to wait for the caller's commands
-            first_sent_at = 0.0  # matters only for commands
-            send = self.endpoints.query
-            data = lane.direct_prefix + call  # the prefix is the encoded request up to its only query
-            sent = SentRequest(number, [packet], data, first_sent_at, now)
-            sent.running_attempts = ((_FIRST_ATTEMPT, node),)
-        sent.node = node
-        sent.attempt = _FIRST_ATTEMPT
-
-        # Record it as the only pending call, send it, and schedule its retry.
-        try:
-            lane.sent_requests[number] = sent
-            lane.last_request_number = number
-            backlog.calls = 1
-            backlog.size = size
-            on_reply = partial(self._on_direct_reply, lane, sent)
-            reader = send(node, data, on_reply)
-            packet.reader = reader
-            # A rejection can arrive before ``send`` returns, and then ``on_reply`` has already changed these fields.
-            if sent.attempt == _FIRST_ATTEMPT and sent.node != NO_NODE:
-                sent.next_attempt_at = now + config.attempt_timeout
-                sent.call = reader
-            if sent.next_attempt_at < self.thread.next_wakeup_at:
-                self.thread.next_wakeup_at = sent.next_attempt_at
-                self.thread.wake()
-        except BaseException:  # Ctrl-C
-            self.sender.repair_after_interrupt()
-            raise
-        return sent
-
-    def _on_direct_reply(self, lane: CallLane, sent: SentRequest, answer: bytes | BaseException) -> None:
-        """Handle a plain, successful reply that leaves the client idle. Pass any other to the sender.
-
-        A *plain* reply has a single result in MessagePack, which cannot be an exception.
-        """
-        try:
-            if type(answer) is bytes and answer[:2] == _PLAIN_REPLY and len(answer) <= MAX_DIRECT_BYTES:
-                results = decode_calls(answer[1:])
-                with self.lock:
-                    backlog = self.backlog
-                    is_only_call = backlog.calls == 1 and lane.sent_requests.get(sent.number) is sent
-                    # Only the sender wakes other threads after a reply, and clears the recorded node errors.
-                    needs_sender = (
-                        backlog.blocked_callers or self.sender.wake_on_every_reply or self.node_errors.reasons
-                    )
-                    if is_only_call and sent.attempt == _FIRST_ATTEMPT and not needs_sender:
-                        # The outcome is set first, so that the repair after Ctrl-C can deliver it.
-                        sent.outcome = Reply(b"", results, _UNUSED_LOCK)
-                        sent.call = None
-                        del lane.sent_requests[sent.number]
-                        backlog.calls = 0
-                        backlog.size = 0
-                        self.sender.leader_tracker.record_success(sent.node)
-                        if lane.reads is None:
-                            # The reply proves that the session was alive when the request was first sent.
-                            # One statement, so that Ctrl-C cannot separate the two.
-                            self.session.used_at, self.session.is_renewed = sent.first_sent_at, False
-                        else:
-                            lane.record_reply_size(len(sent.data), len(answer))
-                        packet = sent.packets[0]  # its only one
-                        packet.complete_plain(results)  # it runs no callback, so the lock may be held
-                        return
-            self.sender.on_reply(lane, sent, _FIRST_ATTEMPT, answer)
-        except BaseException:  # Ctrl-C
-            self.sender.repair_after_interrupt(sent)
-            raise
+        tracker = self.sender.leader_tracker
+        if tracker.leader in (NO_NODE, tracker.suspected_node) or self.node_errors.reasons:
+            return None  # only the sender records that the trouble is over
+        if reads is None and self.session.is_renewed:
+            return None  # the same
+        route = (lane, tracker.leader, min(MAX_DIRECT_BYTES, self.config.max_call_bytes), self.config.session_ttl / 2)
+        backlog.direct_routes[reads] = route
+        return route

@@ -83,6 +83,7 @@ class RequestSender:
 
     def send_queued(self, lane: CallLane, awaited: Packet | None = None) -> None:
         """Send every request that `CallLane.next_packets` allows. The caller will block on ``awaited`` immediately."""
+        self._backlog.join_direct_call()
         held = lane.coalescer.expected_callers > 0 and lane.coalescer.should_wait(time.monotonic())
         if self.halted:
             return
@@ -165,9 +166,7 @@ class RequestSender:
             sent.next_attempt_at, sent.call = now + timeout, call
             if sent.download is not None:
                 sent.record_fetch(call, now)
-        if sent.next_attempt_at < self._thread.next_wakeup_at:  # the client thread must wake up in time to retry
-            self._thread.next_wakeup_at = sent.next_attempt_at
-            self._thread.wake()
+        self._thread.wake_by(sent.next_attempt_at)
 
     def _route_query(self, lane: CallLane, sent: SentRequest, now: float, timeout: float) -> tuple[bytes, float]:
         """Pick the node for a query. Return the data to send (empty if it is still running there) and a timeout."""

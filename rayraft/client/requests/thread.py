@@ -47,6 +47,12 @@ class ClientThread:
             thread.start()
             self.started, self._has_exited = thread, False
 
+    def wake_by(self, due: float) -> None:
+        """Make sure that the thread runs at ``due`` (`time.monotonic`) at the latest. Hold the lock."""
+        if due < self.next_wakeup_at:
+            self.wake()  # first, because Ctrl-C may follow
+            self.next_wakeup_at = due
+
     def call_unlocked(self, callback: Callable[..., object], *args: object) -> None:
         """Call ``callback`` now or, if this thread holds the lock, soon on the client thread."""
         if not self.lock._is_owned():  # type: ignore[attr-defined]

@@ -64,6 +64,7 @@ _QUERY_HEADER = struct.Struct("<Bd")
 _LEADER_HINT_FORMAT = struct.Struct("<QQ")
 _MSGPACK_LIST_HEADER = struct.Struct(">BI")  # a MessagePack list header
 _MSGPACK_ARRAY32_TAG = 0xDD
+_LIST_OF_ONE = _MSGPACK_LIST_HEADER.pack(_MSGPACK_ARRAY32_TAG, 1)
 _new_tuple: Any = tuple.__new__  # builds a named tuple without a Python-level call
 _encoder = msgspec.msgpack.Encoder()
 _packet_decoder = msgspec.msgpack.Decoder(list[msgspec.Raw])
@@ -116,6 +117,11 @@ def encode_request(session: int, number: int, answered: int, commands: Sequence[
     if commands and len(commands[-1]) > LARGE_BYTES:
         return join((header, list_header, *commands))
     return b"".join((header, list_header, *commands))
+
+
+def encode_lone_request(session: int, number: int, command: bytes) -> bytes:
+    """Do the same as `encode_request` for one small command, after all earlier requests have been answered."""
+    return _REQUEST_HEADER.pack(session, number, number - 1) + _LIST_OF_ONE + command
 
 
 def encode_open_session(nonce: int, ttl_ms: int) -> bytes:

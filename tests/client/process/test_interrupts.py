@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from rayraft.client import client, results
-from rayraft.client.requests import backlog, lane, ordering, pipeline, sender, session, thread
+from rayraft.client.requests import backlog, direct, lane, ordering, pipeline, sender, session, thread
 from rayraft.client.results import Packet, Result
 from rayraft.errors import CommandTimeout, SessionExpired
 from rayraft.machine.wire.requests import Status, reply
@@ -25,7 +25,7 @@ from tests.support import until
 
 # Python checks for signals after calls and at the ends of loops, not at these lines or when it leaves their blocks.
 BLOCKS = ("try:", "with ")
-MODULES = backlog, client, lane, ordering, pipeline, results, sender, session, thread
+MODULES = backlog, client, direct, lane, ordering, pipeline, results, sender, session, thread
 FILES = tuple(module.__file__ for module in MODULES)
 Trace = Callable[[FrameType, str, Any], Any]
 
