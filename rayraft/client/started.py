@@ -3,30 +3,74 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import threading
+import weakref
 from asyncio import _get_running_loop as running_loop
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Generator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from math import inf
 from typing import Any
 
-from rayraft.client.process.unawaited import record_unawaited
+from rayraft.client.guarded.cancellation import (
+    MAX_CANCELLATION_SECONDS,
+    cancellation_requests,
+    postpone_cancellation,
+    raise_postponed_cancellation,
+)
+from rayraft.client.process import unawaited
 from rayraft.client.results import Packet, Reply, Result
+from rayraft.errors import CommandTimeout
 from rayraft.machine.calls import encode_call
-from rayraft.util.parameters import Duration
+from rayraft.util.parameters import ANY_DURATION, Duration
 from rayraft.util.per_process import PerProcess
 
+# These methods take something that other processes then cannot have.
+TAKING_METHODS = frozenset({"acquire", "get", "get_many", "lead", "take", "take_many"})
 # These methods only wait for something to receive, so a process that ends need not wait for them.
-RECEIVING_METHODS = frozenset(
-    {"acquire", "get", "get_many", "lead", "next", "receive", "result", "sleep", "take", "take_many", "wait"}
-)
+RECEIVING_METHODS = TAKING_METHODS | {"next", "receive", "result", "sleep", "wait"}
+_WITHDRAWN_IF_INTERRUPTED = TAKING_METHODS | {"wait"}  # a barrier must not count a party that has left
 _unfinished = PerProcess(set[Packet])  # the outcomes of all other methods that nobody has awaited
+# In a Ray worker, the calls that have taken or may take something, and whose results nobody has read.
+_unread: PerProcess[dict[MethodRun, weakref.ref[StartedCall]]] = PerProcess(dict)
 _background_tasks: set[asyncio.Task[None]] = set()  # a loop refers to its tasks only weakly
+
+
+class Withdrawal(asyncio.CancelledError):
+    """Thrown into a started method whose caller has given up.
+
+    A method that cannot undo its effect catches it and finishes, and a cancelled coroutine then still gets the result.
+    It is thrown again if that takes `MAX_CANCELLATION_SECONDS`.
+    """
+
+    def __init__(self, interrupted: Any) -> None:
+        super().__init__()
+        self.interrupted = interrupted  # what the method was waiting for; it may yield this again
+
+
+class Returnable:
+    """A lock or job, which can be passed on if its caller has given up."""
+
+    __slots__ = ()
+
+    def _give_back(self) -> None:
+        raise NotImplementedError
 
 
 def unfinished_commands() -> list[Packet]:
     return [*_unfinished().copy()]
+
+
+def withdraw_abandoned_calls(work: unawaited.Work) -> None:
+    """Withdraw the unread requests for locks and jobs of a task that has ended, once their results are unreachable."""
+    for run, reference in _unread().copy().items():
+        if work.has_sent(run.packet):
+            _unread().pop(run, None)
+            if (call := reference()) is None:
+                run.withdraw()
+            else:  # an actor may keep it for a later method, or a traceback may still refer to it
+                finalizer = weakref.finalize(call, _background_loop().call_soon_threadsafe, run.withdraw)
+                finalizer.atexit = False
 
 
 @PerProcess
@@ -37,100 +81,228 @@ def _background_loop() -> asyncio.AbstractEventLoop:
     return loop
 
 
+class MethodRun:
+    """The steps of a method after its first call, and their outcome. It does not refer to its `StartedCall`.
+
+    1. The steps run once. A coroutine that awaits the call at once runs them itself, until it is cancelled. Otherwise
+       they run in the background, so that they outlive the caller's event loop.
+    2. The packet is never sent. It only signals that the method has ended, and logs an error that nobody retrieves.
+    3. A `Returnable` value is either read or given back, never both.
+    """
+
+    __slots__ = ("_is_withdrawn", "_lock", "_steps", "_task", "_unclaimed", "_value", "is_read", "name", "packet")
+
+    def __init__(self, name: str, steps: Generator[Any, Any, Any]) -> None:
+        self.name = name
+        self.packet = Packet()
+        self.packet.add(encode_call(name, (), {}), inf)
+        self.packet.seal()
+        self.is_read = self._is_withdrawn = False
+        self._lock = threading.Lock()  # for those two flags
+        self._steps = steps
+        self._unclaimed = [True]  # `pop` decides who runs the steps
+        self._task: asyncio.Task[None] | None = None
+        self._value: Any = None
+
+    def claim(self) -> bool:
+        """Return whether the caller is the one to run the steps."""
+        with suppress(IndexError):
+            return self._unclaimed.pop()
+        return False
+
+    async def run(self, awaited: Any = None) -> None:
+        """Take the steps, from the wait for ``awaited`` if it is given. Cancelling this withdraws the method."""
+        if awaited is None:
+            awaited = self._step(self._steps.send, None)
+        while awaited is not None:
+            try:
+                value = await awaited
+            except asyncio.CancelledError:
+                self._is_withdrawn = True
+                self.packet.mark_retrieved()
+                if (awaited := self._step(self._steps.throw, Withdrawal(awaited))) is not None:
+                    _background_loop().call_soon_threadsafe(self._start_task, awaited)
+                raise
+            except BaseException as error:
+                awaited = self._step(self._steps.throw, error)
+            else:
+                awaited = self._step(self._steps.send, value)
+
+    def _step(self, resume: Callable[[Any], Any], argument: Any) -> Any:
+        """Resume the method. Return what it waits for next, or None if it has ended."""
+        try:
+            return resume(argument)
+        except StopIteration as end:
+            self._value = end.value
+            self._give_back_if_withdrawn()
+            self.packet.complete(Reply(decoded=[None]))
+        except Withdrawal:
+            self.packet.fail(self._withdrawn_error())
+        except BaseException as error:
+            self.packet.fail(error)
+        _unfinished().discard(self.packet)
+        if not isinstance(self._value, Returnable):
+            _unread().pop(self, None)
+        return None
+
+    def run_in_background(self) -> None:
+        if self._unclaimed and self.claim():
+            _background_loop().call_soon_threadsafe(self._start_task)
+
+    def _start_task(self, awaited_after_withdrawal: Any = None) -> None:
+        self._task = task = asyncio.create_task(self.run(awaited_after_withdrawal))
+        _background_tasks.add(task)
+        task.add_done_callback(_background_tasks.discard)
+        if awaited_after_withdrawal is not None:
+            timer = task.get_loop().call_later(MAX_CANCELLATION_SECONDS, task.cancel)
+            task.add_done_callback(lambda _: timer.cancel())
+
+    def withdraw(self) -> None:
+        """Stop the method and give back what it got, unless somebody has read its result."""
+        with self._lock:
+            if self.is_read or self._is_withdrawn:
+                return
+            self._is_withdrawn = True
+        self.packet.mark_retrieved()
+        self._give_back_if_withdrawn()
+        if not self.packet.done:
+            self.run_in_background()
+            loop = _background_loop()
+            loop.call_soon_threadsafe(loop.call_soon, self._cancel_task)  # once it has begun, so that it cleans up
+
+    def _cancel_task(self) -> None:
+        if self._task is not None:  # otherwise a coroutine runs the method
+            self._task.cancel()
+
+    def _give_back_if_withdrawn(self) -> None:
+        if self._is_given_back:
+            self._value._give_back()
+
+    @property
+    def _is_given_back(self) -> bool:
+        return self._is_withdrawn and isinstance(self._value, Returnable)
+
+    @property
+    def has_value(self) -> bool:
+        return self.packet.done and self.packet.error is None and not self._is_given_back
+
+    def _withdrawn_error(self) -> CommandTimeout:
+        return CommandTimeout(
+            f"{self.name}() was withdrawn, because a wait for it was cancelled or interrupted: call it again",
+            outcome_known=self.name in TAKING_METHODS,
+        )
+
+    def outcome(self) -> Any:
+        with self._lock:
+            self.is_read = True
+        _unread().pop(self, None)
+        self.packet.mark_retrieved()
+        if self.has_value:
+            return self._value
+        raise self.packet.error or self._withdrawn_error()
+
+
 class StartedCall(Result):
     """A method whose first call has been sent. It is also a coroutine, so `asyncio.create_task` accepts it.
 
-    1. The remaining steps run once. A coroutine that awaits the call at once runs them itself, which keeps them in
-       step with its cancellation. Otherwise they run in the background, so that they outlive the caller's event loop.
-    2. The packet is never sent. It only signals that the method has ended, and logs an error that nobody retrieves.
+    Cancelling the coroutine that awaits it withdraws the method. If that is too late and its value cannot be given
+    back, the coroutine gets the value, and is cancelled at its next ``await``.
     """
 
-    __slots__ = ("_driver", "_remaining", "_task", "_value")
+    __slots__ = ("__weakref__", "_driver", "_is_running_inline", "_run")
 
-    def __init__(self, name: str, remaining: Callable[[], Coroutine[Any, Any, Any]]) -> None:
-        super().__init__(Packet(), 0, inf)
-        self._packet.add(encode_call(name, (), {}), inf)
-        self._packet.seal()
-        self._remaining = [remaining]  # `pop` decides who runs them
-        self._task: asyncio.Task[None] | None = None
+    def __init__(self, name: str, steps: Generator[Any, Any, Any]) -> None:
+        self._run = run = MethodRun(name, steps)
+        super().__init__(run.packet, 0, inf)
         self._driver: Generator[Any, None, Any] | None = None
-        self._value: Any = None
+        self._is_running_inline = False
         if name not in RECEIVING_METHODS:
-            _unfinished().add(self._packet)
-            record_unawaited(self._packet)
+            _unfinished().add(run.packet)
+            unawaited.record_unawaited(run.packet)
+        elif name in TAKING_METHODS and unawaited.is_recording:
+            unawaited.record_unawaited(run.packet)
+            _unread()[run] = weakref.ref(self)
         if (loop := running_loop()) is None:
-            self._run_in_background()
+            run.run_in_background()
         else:
-            loop.call_soon(loop.call_soon, self._run_in_background)  # after a task that is created for it has begun
-
-    def _claim(self) -> Callable[[], Coroutine[Any, Any, Any]] | None:
-        with contextlib.suppress(IndexError):
-            return self._remaining.pop()
-        return None
-
-    async def _run(self, remaining: Callable[[], Coroutine[Any, Any, Any]]) -> None:
-        try:
-            self._value = await remaining()
-        except BaseException as error:
-            self._packet.fail(error)
-        else:
-            self._packet.complete(Reply(decoded=[None]))
-        _unfinished().discard(self._packet)
-
-    def _run_in_background(self) -> None:
-        def start() -> None:
-            assert remaining is not None
-            self._task = asyncio.create_task(self._run(remaining))
-            _background_tasks.add(self._task)
-            self._task.add_done_callback(_background_tasks.discard)
-
-        if self._remaining and (remaining := self._claim()) is not None:
-            _background_loop().call_soon_threadsafe(start)
-
-    def _cancel_in_background(self) -> None:
-        def cancel() -> None:
-            if self._task is not None:  # otherwise another coroutine runs the method
-                self._task.cancel()
-
-        loop = _background_loop()
-        loop.call_soon_threadsafe(loop.call_soon, cancel)  # after the task has begun, so that the method cleans up
-
-    def _outcome(self) -> Any:
-        self._packet.mark_retrieved()
-        if self._packet.error is not None:
-            raise self._packet.error
-        return self._value
+            loop.call_soon(loop.call_soon, run.run_in_background)  # after a task that is created for it has begun
 
     def _parts(self) -> tuple[Result]:
-        self._run_in_background()  # the caller is about to block its event loop
+        self._run.run_in_background()  # the caller is about to block its event loop
         return (self,)
 
+    @property
+    def _has_other_waiters(self) -> bool:
+        return self._is_running_inline or self._packet.waiter_count > 0
+
+    def _on_interrupt(self) -> None:
+        """Leave nothing behind for a thread that stops waiting, even if it has read the value but not used it."""
+        if self._run.name in _WITHDRAWN_IF_INTERRUPTED and not self._has_other_waiters:
+            self._run.is_read = False
+            self._run.withdraw()
+
     def result(self, timeout: Duration | None = None, **old_names: Any) -> Any:
-        self._run_in_background()
-        try:
-            super().result(timeout, **old_names)
-        except BaseException:
-            if not self._packet.done:
+        if old_names:
+            return super().result(timeout, **old_names)
+        self._run.run_in_background()
+        if not self._packet.done:
+            limit = inf if timeout is None else ANY_DURATION.check("timeout", timeout)
+            try:
+                has_ended = self._packet.wait(limit, 0)
+            except BaseException:  # Ctrl-C or `ray.cancel`
+                self._packet.mark_retrieved()
+                if not self._run.is_read:
+                    self._on_interrupt()
                 raise
-        return self._outcome()
+            if not has_ended:
+                self._packet.time_out((), limit)
+        return self._run.outcome()
 
     async def _wait(self) -> Any:
-        if (remaining := self._claim()) is not None:
-            _unfinished().discard(self._packet)
-            self._packet.mark_retrieved()
-            await self._run(remaining)
+        run, task = self._run, asyncio.current_task()
+        if run.name not in RECEIVING_METHODS:  # it was sent all the same, as any command is
+            raise_postponed_cancellation()
+        earlier_requests = cancellation_requests(task)
+        try:
+            if run.claim():
+                await self._run_inline()
+            if not self._packet.done:
+                await self._ended()
+        except asyncio.CancelledError as cancellation:
+            return await self._after_cancellation(cancellation, earlier_requests)
+        return run.outcome()
+
+    async def _run_inline(self) -> None:
+        _unfinished().discard(self._packet)
+        self._packet.mark_retrieved()
+        self._is_running_inline = True
+        try:
+            await self._run.run()
+        finally:
+            self._is_running_inline = False
+
+    async def _ended(self) -> None:
         while not self._packet.done:
             ended: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
             awaiters = self._packet.add_awaiters(ended, 0, inf)
             try:
                 await ended
-            except asyncio.CancelledError:
-                self._packet.mark_retrieved()
-                self._cancel_in_background()
-                raise
             finally:
                 awaiters.discard(ended)
-        return self._outcome()
+
+    async def _after_cancellation(self, cancellation: BaseException, earlier_requests: int) -> Any:
+        """Withdraw the method. Return its value if it has one all the same that only this caller can receive."""
+        run, task = self._run, asyncio.current_task()
+        if run.is_read or self._has_other_waiters:
+            raise cancellation
+        run.withdraw()
+        while not self._packet.done:
+            with suppress(asyncio.CancelledError):  # some libraries repeat a cancellation until the task ends
+                await self._ended()
+        if task is None or not run.has_value:
+            raise cancellation
+        postpone_cancellation(task, earlier_requests)
+        return run.outcome()
 
     def __await__(self) -> Generator[Any, None, Any]:
         return self._wait().__await__()
@@ -144,12 +316,15 @@ class StartedCall(Result):
 
     def throw(self, error: Any, *details: Any) -> Any:
         if self._driver is None:  # its task was cancelled before it began, but the method has begun
-            self._packet.mark_retrieved()
-            self._run_in_background()
-            self._cancel_in_background()
-            raise error
+            self._driver = self._after_cancellation(error, 0).__await__()
+            return self._driver.send(None)
         return self._driver.throw(error, *details)
 
     def close(self) -> None:
         if self._driver is not None:
             self._driver.close()
+
+
+def on_interrupt_of(results: list[Any]) -> list[Callable[[], None]]:
+    """Return what to call if a wait for these results, which is about to begin, is interrupted."""
+    return [each._on_interrupt for each in results if type(each) is StartedCall and not each._run.is_read]

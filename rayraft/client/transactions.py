@@ -102,7 +102,7 @@ class transaction(Generic[Arguments, Value]):
         """Start the function in a thread, and return a result to await or to pass to `rayraft.get`."""
         name = getattr(self, "__name__", "transaction")
         if current_interceptor() is None or not isinstance(kv, Handle):
-            return start_remote(_in_pool(functools.partial(self, kv, *args, **kwargs)), name)
+            return start_remote(_in_pool(functools.partial(self, kv, *args, **kwargs)), f"transaction {name}")
         return start_remote(intercepted(self._describe(kv, args, kwargs)), name)
 
     def _describe(self, kv: Handle, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ObjectCall:

@@ -15,10 +15,11 @@ from concurrent.futures import TimeoutError as FutureTimeout
 from contextvars import copy_context
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, cast, overload
 
+from rayraft.client.guarded.cancellation import raise_postponed_cancellation
 from rayraft.client.hints import reject_await
 from rayraft.client.process.interrupts import SafeCondition, wait_for
 from rayraft.client.scope import WORKFLOW_SCOPE, is_in_workflow_function
-from rayraft.client.started import StartedCall
+from rayraft.client.started import RECEIVING_METHODS, StartedCall
 
 Owner = TypeVar("Owner")
 Arguments = ParamSpec("Arguments")
@@ -136,10 +137,11 @@ class Timeouts:
 class LazyCall:
     """A method call that is sent only when it is waited for, so that a thread can receive the reply itself."""
 
-    __slots__ = ("_args", "_kwargs", "_method")
+    __slots__ = ("_args", "_kwargs", "_method", "_sent")
 
     def __init__(self, method: Any, *args: Any, **kwargs: Any) -> None:
         self._method, self._args, self._kwargs = method, args, kwargs
+        self._sent: Waitable | None = None
 
     def result(self) -> Any:
         return self._method(*self._args, **self._kwargs)
@@ -148,7 +150,9 @@ class LazyCall:
         return self._method.remote(*self._args, **self._kwargs)  # type: ignore[no-any-return]
 
     def __await__(self) -> Generator[Any, None, Any]:
-        return self.send().__await__()
+        if self._sent is None:  # otherwise an earlier wait was cancelled
+            self._sent = self.send()
+        return self._sent.__await__()
 
 
 class SyncOrAsync:
@@ -238,9 +242,11 @@ def start_remote(steps: WaitGenerator[Value], method: str) -> Coroutine[Any, Any
     """Send a method's first call from this thread, so that it keeps its place among the caller's calls."""
     if is_in_workflow_function():
         return cast("Coroutine[Any, Any, Value]", WORKFLOW_SCOPE.get().start_remote(steps, method))
+    if method in RECEIVING_METHODS:
+        raise_postponed_cancellation()
     remaining = send_first_call(steps)
     next(remaining)
-    return cast("Coroutine[Any, Any, Value]", StartedCall(method, lambda: wait_async(remaining)))
+    return cast("Coroutine[Any, Any, Value]", StartedCall(method, remaining))
 
 
 def send_first_call(steps: WaitGenerator[Value]) -> Generator[Any, Any, Value]:

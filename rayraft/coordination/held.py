@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, Protocol
 
 from rayraft.client.handle import Handle
 from rayraft.client.process.interrupts import wait_for
+from rayraft.client.started import Returnable
 from rayraft.client.waiting import LazyCall, WaitGenerator, sync_and_async
 from rayraft.coordination.mailbox import Mailbox
 from rayraft.errors import LockLost
@@ -90,7 +91,7 @@ class OwnershipLostEvent(threading.Event):
         return self.is_set()
 
 
-class Holding:
+class Holding(Returnable):
     """A grant from the coordinator, held until it is released, its TTL expires, or the process exits.
 
     1. A holding ends exactly once: it is released, finished or lost.
@@ -119,6 +120,9 @@ class Holding:
 
     def _hand_over(self) -> None:
         self._mailbox.keep_holding(self)
+
+    def _give_back(self) -> None:
+        self._end("put_back")
 
     def _start_ttl(self, start: float) -> None:
         self.until = NO_EXPIRY if self.ttl is None else start + self.ttl * (1 - MAX_CLOCK_DRIFT)

@@ -23,11 +23,13 @@ from rayraft.client.process.identity import this_process
 from rayraft.client.process.process_exit import ExitStage, call_at_exit, run_with_timeout
 from rayraft.client.requests.node_errors import copy_error
 from rayraft.client.results import Result
+from rayraft.client.started import Withdrawal
 from rayraft.client.waiting import (
     MIN_REPLY_TIMEOUT_SECONDS,
     LazyCall,
     SyncOrAsync,
     Timeouts,
+    Waitable,
     WaitableFuture,
     WaitGenerator,
 )
@@ -606,9 +608,22 @@ def request(
             raise mailbox.timeout_error(limits.reply_timeout_s) from None
     group = coordinator if timeout_s is None else coordinator.options(timeout=limits.reply_seconds_left)
     waiter = mailbox.new_waiter(name, suffix)
+    withdrawal: Withdrawal | None = None
+
+    def outcome_of(awaited: Waitable) -> WaitGenerator[Any]:
+        """Wait even if the caller is cancelled, if it has to learn of a grant that cannot be undone."""
+        nonlocal withdrawal
+        try:
+            return (yield awaited)
+        except Withdrawal as error:
+            if not is_final or withdrawal is not None:
+                raise
+            withdrawal = error
+            return (yield error.interrupted)
+
     try:
         sent_at = time.monotonic()
-        answer = yield LazyCall(getattr(group, command), name, waiter.ticket, *args, **kwargs)
+        answer = yield from outcome_of(LazyCall(getattr(group, command), name, waiter.ticket, *args, **kwargs))
         if answer is None:
             arrival = waiter.response_future()
             if command in _SINGLE_GRANT_COMMANDS and time.monotonic() - sent_at >= SPARE_POLL_LATENCY_SECONDS:
@@ -617,18 +632,24 @@ def request(
             on_queued()
             waits = [seconds for seconds in (limits.seconds_left, max_queued_s) if seconds is not None]
             try:
-                answer = yield arrival.with_timeout(min(waits, default=None))
-            except TimeoutError:
+                answer = yield arrival.with_timeout(min(waits, default=None) if withdrawal is None else 0)
+            except (TimeoutError, Withdrawal) as error:
+                if isinstance(error, Withdrawal):
+                    if not is_final:
+                        raise
+                    withdrawal = error
                 last_s = MIN_REPLY_TIMEOUT_SECONDS if is_final else WITHDRAW_TIMEOUT_SECONDS
                 if max_queued_s is not None:  # the caller may have time left
                     last_s = max(
                         last_s, timeout_of(coordinator) if limits.seconds_left is None else limits.seconds_left
                     )
                 group = coordinator.options(timeout=min(timeout_of(coordinator), last_s))
-                waiter.is_settled = yield LazyCall(group.withdraw, waiter.ticket)
+                waiter.is_settled = yield from outcome_of(LazyCall(group.withdraw, waiter.ticket))
                 if waiter.is_settled:
+                    if withdrawal is not None:
+                        raise withdrawal from None
                     return None
-                answer = yield arrival.with_timeout(timeout_of(coordinator))  # the request was granted just now
+                answer = yield from outcome_of(arrival.with_timeout(timeout_of(coordinator)))  # granted just now
         if mailbox.error is not None and not is_final:
             raise copy_error(mailbox.error)
         made = make(waiter.ticket, answer)

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from rayraft.client.handle import Handle, supports, waits_for_archive
 from rayraft.client.interception import TICKET_SUFFIX, recorded
+from rayraft.client.started import Returnable, Withdrawal
 from rayraft.client.waiting import WaitGenerator, sync_and_async, wait, wait_async
 from rayraft.coordination.mailbox import request
 from rayraft.coordination.payloads import seal_payload
@@ -52,7 +53,7 @@ class Job(Task):
         return f"<rayraft Job {self.value!r}, attempt {self.attempt}>"
 
 
-class JobBatch(tuple[Job, ...]):
+class JobBatch(tuple[Job, ...], Returnable):
     """The tuple of jobs that `Queue.take_many` returns. Do the work in a ``with`` block.
 
     When the block exits normally, its jobs are done. If it raises an exception, they all fail. Neither affects a job
@@ -60,6 +61,10 @@ class JobBatch(tuple[Job, ...]):
     """
 
     __slots__ = ()
+
+    def _give_back(self) -> None:
+        for job in self:
+            job._give_back()
 
     def _exit(self, error: BaseException | None) -> WaitGenerator[None]:
         if error is None:
@@ -306,6 +311,13 @@ class Queue(TaskSource[Job]):
 
     def _remove(self, jobs: Sequence[Job], finishing: WaitGenerator[object]) -> WaitGenerator[None]:
         """Acknowledge jobs only once they have arrived, so that they stay in the queue if the caller stops waiting."""
+        try:
+            yield from self._acknowledge(jobs, finishing)
+        except Withdrawal:  # the acknowledgment cannot be recalled, so the caller must get the jobs
+            with contextlib.suppress(Withdrawal):
+                yield from self._acknowledge(jobs, self._finish_tickets([job.ticket for job in jobs]))
+
+    def _acknowledge(self, jobs: Sequence[Job], finishing: WaitGenerator[object]) -> WaitGenerator[None]:
         if waits_for_archive(self._coordinator):
             yield from self._finish_until_archived(jobs, finishing)
             return

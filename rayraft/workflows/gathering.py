@@ -5,7 +5,7 @@ from __future__ import annotations
 import queue
 import time
 import weakref
-from collections.abc import Awaitable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from itertools import islice
 from math import inf
@@ -15,6 +15,7 @@ from typing import Any, TypeVar, overload
 from rayraft.client.process.interrupts import wait_for
 from rayraft.client.references import ray_references
 from rayraft.client.results import Packet, Result, unlogged
+from rayraft.client.started import on_interrupt_of
 from rayraft.errors import BadCall, BadConfiguration, CommandTimeout
 from rayraft.util.lazy import load_if_ray_is_imported
 from rayraft.util.parameters import NOT_NEGATIVE, Duration, normalize_arguments
@@ -53,6 +54,21 @@ def get(results: Any, *, timeout: Duration | None = None) -> Any:
     given = _check_results("get", results, takes_references=True)
     if given and all(map(_is_reference, given)):
         return ray_references.get(given, limit)
+    return _wait_interruptibly(_get_all, given, limit)
+
+
+def _wait_interruptibly(wait: Callable[..., Value], given: list[Any], *args: Any) -> Value:
+    """Call ``wait``. After Ctrl-C or `ray.cancel`, withdraw the requests for locks and jobs among the calls."""
+    withdrawals = on_interrupt_of(given)
+    try:
+        return wait(given, *args)
+    except KeyboardInterrupt:
+        for withdraw in withdrawals:
+            withdraw()
+        raise
+
+
+def _get_all(given: list[Any], limit: float | None) -> list[Any]:
     deadline = None if limit is None else time.monotonic() + limit
     own = [at for at, each in enumerate(given) if not _is_reference(each)]
     futures = [_start(given[at]) for at in own]
@@ -101,7 +117,7 @@ def wait_ready(
         raise BadConfiguration("rayraft.wait_ready takes each result only once: remove the duplicates")
     if not (isinstance(num_returns, Integral) and 1 <= num_returns <= len(given)):
         raise BadConfiguration(f"num_returns must be an integer from 1 to {len(given)}, not {num_returns!r}")
-    ready = {*_ready_positions([*map(_start, given)], num_returns, limit)}
+    ready = {*_wait_interruptibly(_ready_positions, [*map(_start, given)], num_returns, limit)}
     return [each for at, each in enumerate(given) if at in ready], [
         each for at, each in enumerate(given) if at not in ready
     ]

@@ -417,7 +417,8 @@ def access_to(client: Client) -> ClientProvider:
 def is_main_thread_blocked() -> bool:
     """Return whether it is in a timed wait for a lock. Until then, it notices an interrupt without polling."""
     frame = sys._current_frames()[threading.main_thread().ident or 0]
-    return bool(re.search(r"\.acquire\(.*timeout", linecache.getline(frame.f_code.co_filename, frame.f_lineno)))
+    line = linecache.getline(frame.f_code.co_filename, frame.f_lineno)
+    return bool(re.search(r"(\.acquire|completed\.get)\(.*timeout", line))
 
 
 def interrupted(wait: Callable[[], Any], waits: Callable[[], Any], wait_timeout: float = WAIT_TIMEOUT) -> None:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any
 
-from rayraft.client.guarded.cancellation import cancellation_requests, postpone_cancellation
+from rayraft.client.guarded.cancellation import MAX_CANCELLATION_SECONDS, cancellation_requests, postpone_cancellation
 from rayraft.client.process.unawaited import record_unawaited
 from rayraft.client.reads import Reads
 from rayraft.client.results import Packet, Result
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("rayraft")
 MAX_LOGGED_CHARS = 1_000
-MAX_CANCELLATION_SECONDS = 30.0  # how long a cancelled coroutine waits for a reply, whatever its handle's timeout
 
 
 class Outcome(Packet):

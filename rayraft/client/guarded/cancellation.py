@@ -6,6 +6,7 @@ import asyncio
 from asyncio import _get_running_loop as running_loop
 from typing import Any
 
+MAX_CANCELLATION_SECONDS = 30.0  # how long a cancelled coroutine waits for a reply, whatever its handle's timeout
 # Each task is here only until it next suspends. The value is the number of its cancellation requests from before.
 _postponed: dict[asyncio.Task[Any], int] = {}
 
