@@ -19,7 +19,7 @@ import struct
 from collections import ChainMap, deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import islice
 from operator import length_hint
 from types import FunctionType
@@ -30,17 +30,21 @@ import msgspec
 
 from rayraft import errors
 from rayraft.errors import BadCall, CommandFailed, RayraftError, Unreadable, UnreadableException
-from rayraft.machine.code.definition import resolve_namesakes, was_sent, with_stamp
+from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.code.purpose import Purpose
-from rayraft.machine.pickling import cloudpickle_private
+from rayraft.machine.pickling.argument_pickler import (
+    CallPickler,
+    PlainScalarPickler,
+    Prefixes,
+    pickle_argument,
+    pickle_sealed,
+)
 from rayraft.machine.pickling.arguments import (
     PICKLE_PROTOCOL,
     PLAIN_SCALARS,
     PLAIN_TYPES,
-    ValuePickler,
     is_flat_container,
-    reduce_to_plain_scalar,
     seal_argument,
     serialization_error,
 )
@@ -75,7 +79,6 @@ _MSGPACK_SHORT_LIST_TAGS = range(0x90, 0xA0)
 _ENVELOPE_NAMES = tuple(name.encode() for name in ENVELOPES)
 _METHOD_NAME_BYTES = slice(2, 32)  # of a MessagePack call: a short name follows the tags of the list and the string
 _SEALED_EXT_CODE = 1  # the MessagePack extension code for `Sealed`
-_MAX_PICKLING_PASSES = 2  # the second one follows a change by `resolve_namesakes`
 
 
 def _encode_sealed(value: Any) -> msgspec.msgpack.Ext:
@@ -221,46 +224,6 @@ class PickledParts:
         self.parts = parts
 
 
-class _ArgumentPartsPickler(ValuePickler):
-    """Pickles a call into a `PartList`, which refers to large buffers instead of copying them."""
-
-    parts: PartList | None = None  # the output, while it refers to buffers
-    # The classes that were pickled by value, by ID, each with whether an earlier call has sent it.
-    script_classes: dict[int, tuple[type, bool]]
-
-    def reducer_override(self, obj: Any) -> Any:
-        """Stamp and collect the classes that are pickled by value. NotImplemented selects ordinary pickling.
-
-        A stamp identifies a class's definition, so that nodes can tell whether two copies are the same class.
-        """
-        if self.parts is not None:
-            # The object's reducer may overwrite a buffer, in which case the output switches to copies.
-            still_refers_to_buffers = self.parts.before_reducing(type(obj))
-            if not still_refers_to_buffers:
-                self.parts = None
-        if not issubclass(type(obj), (type, FunctionType)):
-            return NotImplemented
-        reduced = super().reducer_override(obj)
-        # The last item of a full reduce tuple is the function that sets the state.
-        is_class_by_value = type(reduced) is tuple and reduced[-1] is cloudpickle_private.class_setstate
-        if is_class_by_value:
-            # If two of the call's classes have the same name, `resolve_namesakes` needs to know which is new.
-            was_in_earlier_call = was_sent(obj)
-            self.script_classes.setdefault(id(obj), (obj, was_in_earlier_call))
-            return with_stamp(obj, reduced)
-        return reduced
-
-
-class _PlainScalarPickler(_ArgumentPartsPickler):
-    """Also pickles strings and numbers of other classes, such as enums, as built-in ones, which every node has."""
-
-    def reducer_override(self, obj: Any) -> Any:
-        reduced = reduce_to_plain_scalar(obj)
-        if reduced is NotImplemented:
-            return super().reducer_override(obj)
-        return reduced
-
-
 def _fits_msgpack(argument: Any) -> bool:
     return type(argument) in _INLINE_TYPES or is_flat_container(argument, _INLINE_TYPES)
 
@@ -277,6 +240,11 @@ def _fits_msgpack_in_store(argument: Any) -> bool:
 def ttl_seconds(ttl: Any) -> Any:
     """Validate a key's TTL here, because older stored versions of `KeyValue` write the value before they check it."""
     return KEY_TTL.check("ttl", ttl)
+
+
+def _new_prefixes() -> Prefixes | None:
+    """Return None in a command, whose calls to timers are part of the state and must not depend on a cache."""
+    return {} if APPLY_CONTEXT.services is None else None
 
 
 def encode_call(
@@ -298,8 +266,9 @@ def encode_call(
 
     # Seal the arguments that only clients unpickle. A method marked with PLAIN_SCALARS has none.
     if sealed and not is_plain and PLAIN_SCALARS not in sealed:
-        args = tuple(seal_argument(method, position, argument, sealed) for position, argument in enumerate(args))
-        kwargs = {name: seal_argument(method, name, argument, sealed) for name, argument in kwargs.items()}
+        dumps = partial(pickle_sealed, _new_prefixes())
+        args = tuple(seal_argument(method, position, argument, sealed, dumps) for position, argument in enumerate(args))
+        kwargs = {name: seal_argument(method, name, argument, sealed, dumps) for name, argument in kwargs.items()}
         if kwargs.get("ttl") is not None:  # only a built-in store's methods have ``sealed``
             kwargs["ttl"] = ttl_seconds(kwargs["ttl"])
 
@@ -315,20 +284,9 @@ def encode_call(
             ) from error
 
     # Otherwise pickle the whole call, and send that as MessagePack bytes.
-    pickler_class = _PlainScalarPickler if PLAIN_SCALARS in sealed else _ArgumentPartsPickler
+    pickler_class = PlainScalarPickler if PLAIN_SCALARS in sealed else CallPickler
     try:
-        for _ in range(_MAX_PICKLING_PASSES):
-            parts = PartList()
-            pickler = pickler_class(parts, PICKLE_PROTOCOL)
-            pickler.parts = parts
-            pickler.script_classes = {}
-            pickler.dump((method, args, kwargs))
-            if len(pickler.script_classes) <= 1:  # no two classes can have the same name
-                break
-            # Telling classes of one name apart may change the stamps and IDs that the pickle already contains.
-            is_pickle_outdated = resolve_namesakes([*pickler.script_classes.values()])
-            if not is_pickle_outdated:
-                break
+        parts = pickle_argument(pickler_class, _new_prefixes(), (method, args, kwargs))
         size = sum(map(len, parts))
         if size > LARGE_CALL_BYTES:  # writing the header here saves the encoder's copy
             return join([_BINARY_HEADER.pack(_BINARY_TAG, size), *parts])

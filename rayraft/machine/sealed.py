@@ -16,8 +16,10 @@ import cloudpickle
 
 from rayraft.errors import ClassNotLoadable
 from rayraft.formats.stored_names import stored_name
+from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.hashing.digest import digest_of, register_bytes_wrapper
+from rayraft.machine.wire.requests import COMPARISON_RULES
 
 # Standard library types, which every node has. They compare and add exactly as they do on the client.
 _STANDARD_TYPES = {
@@ -115,6 +117,11 @@ _CLASS_BUILDERS: dict[str, Callable[..., Any]] = {
     "_make_skeleton_enum": lambda bases, name, qualname, members, module, *rest: stub_for_class(module, qualname),
     "_class_setstate": lambda cls, state: cls,
 }
+# Those for by-value functions, such as the methods of these classes. A function's outline has its code and variables.
+_FUNCTION_BUILDERS: dict[str, Callable[..., Any]] = {
+    "_builtin_type": lambda name: stub_for_class("types", name),
+    "_function_setstate": PickleOutline.__setstate__,
+}
 
 
 class _OutlineUnpickler(pickle.Unpickler):
@@ -128,6 +135,9 @@ class _OutlineUnpickler(pickle.Unpickler):
             return super().find_class(module, name)
         if module == "cloudpickle.cloudpickle" and name in _CLASS_BUILDERS:
             return _CLASS_BUILDERS[name]
+        is_function_builder = module == "cloudpickle.cloudpickle" and name in _FUNCTION_BUILDERS
+        if is_function_builder and not APPLY_CONTEXT.predates(COMPARISON_RULES):
+            return _FUNCTION_BUILDERS[name]
         if name == "scalar" and module.startswith("numpy."):
             return _numpy_scalar
         return stub_for_class(*stored_name(module, name))  # a value equals the one that an earlier version pickled

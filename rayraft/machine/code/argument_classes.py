@@ -25,10 +25,11 @@ from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.code.canonical import forget_canonical_class
 from rayraft.machine.code.class_parts import DEFINITION_ATTRIBUTE, ClassParts, Definition, PickledClass, definitions_of
 from rayraft.machine.code.definition import STAMP_ATTRIBUTE
+from rayraft.machine.code.known_prefixes import KnownPrefixes
 from rayraft.machine.code.modules import MAIN_MODULE
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.argument_unpickler import ArgumentUnpickler
-from rayraft.machine.pickling.unpickling import ShippedClasses
+from rayraft.machine.pickling.unpickling import ShippedClasses, load_without_prefix
 from rayraft.machine.wire.requests import DEFINITION_RULES
 
 _MAX_KNOWN_IDS = 10_000
@@ -58,6 +59,7 @@ class ArgumentClasses:
         self.call_names = ShippedClasses()
         self._classes: dict[Definition, type] = {}
         self._known_ids: dict[str, type] = {}  # a cache of the stored class that each client's class ID has matched
+        self._known_prefixes = KnownPrefixes()
         self._shipped = ShippedClasses()
         self._owner_name = ""
         self._find_in_state: Callable[[], Iterable[type]] = tuple
@@ -108,6 +110,8 @@ class ArgumentClasses:
         self._known_ids = {}
         self.call_names = copy(self._shipped)
         self.call_names.by_class_id = self._known_ids
+        self._known_prefixes = KnownPrefixes()
+        self.call_names.known_exports = self._known_prefixes.exports
         for cls in self._classes.values():
             self.call_names.pop(_name(cls), None)
 
@@ -120,7 +124,18 @@ class ArgumentClasses:
 
     def loads(self, data: bytes | memoryview, origin: PickleOrigin) -> Any:
         """Unpickle a call or moved rows with the group's classes. Raise BadCall for another definition of one."""
-        names = self._shipped if origin is PickleOrigin.STORED_DATA else self.call_names
+        if origin is PickleOrigin.STORED_DATA:
+            return self._load_whole(data, self._shipped, origin)
+        call = load_without_prefix(data, self.call_names)
+        if call is None:
+            call = self._load_whole(data, self.call_names, origin)
+            self._known_prefixes.note_miss(data, self._load_exports)
+        return call
+
+    def _load_exports(self, data: bytes) -> Any:
+        return self._load_whole(data, self.call_names, PickleOrigin.QUERY)
+
+    def _load_whole(self, data: bytes | memoryview, names: ShippedClasses, origin: PickleOrigin) -> Any:
         if type(data) is bytes and pickle.STACK_GLOBAL not in data and not names:  # it refers to no class or function
             return pickle.loads(data)
         unpickler = ArgumentUnpickler(data, names, self._known_class)

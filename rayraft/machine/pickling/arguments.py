@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import io
 from collections import ChainMap
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from numbers import Integral
 from typing import Any, ClassVar, TypeAlias
 
@@ -15,9 +15,9 @@ from rayraft.machine.pickling.by_value import FUNCTOOLS_REDUCERS
 from rayraft.machine.pickling.external_objects import ForeignClass, foreign_reducer
 from rayraft.machine.sealed import Sealed
 from rayraft.util.lazy import load_if_ray_is_imported
+from rayraft.util.plain_trees import PLAIN_TYPES as PLAIN_TYPES
 
 PICKLE_PROTOCOL = 5
-PLAIN_TYPES: frozenset[type] = frozenset({int, str, bytes, float, bool, type(None)})  # immutable and fast to pickle
 # Per method, the arguments that only clients unpickle, by position and by name. True seals the values of a dict.
 SealedArguments: TypeAlias = Mapping[str, Mapping[int | str, bool]]
 _NO_ARGUMENT = ""  # seals nothing, but marks a method as one of a built-in store
@@ -51,19 +51,29 @@ def sealed_arguments(cls: type) -> SealedArguments:
     return {name: {_NO_ARGUMENT: False} for name in inherited} if "put" in inherited else {}
 
 
-def seal_argument(method: str, name: int | str, argument: Any, sealed: Mapping[int | str, bool]) -> Any:
+def pickle_value(value: Any) -> bytes:
+    stream = io.BytesIO()
+    ValuePickler(stream, PICKLE_PROTOCOL).dump(value)
+    return stream.getvalue()
+
+
+def seal_argument(
+    method: str,
+    name: int | str,
+    argument: Any,
+    sealed: Mapping[int | str, bool],
+    dumps: Callable[[Any], bytes] = pickle_value,
+) -> Any:
     """Return a call argument ready to send: pre-pickled as `Sealed` if it is not a primitive and no node reads it."""
     seal_values = sealed.get(name)
     if seal_values is None or type(argument) in PLAIN_TYPES:
         return argument
     try:
         if not seal_values:
-            return argument if is_flat_container(argument) else Sealed(pickle_value(argument))
+            return argument if is_flat_container(argument) else Sealed(dumps(argument))
         if not isinstance(argument, Mapping):
             return argument
-        return {
-            key: value if type(value) in PLAIN_TYPES else Sealed(pickle_value(value)) for key, value in argument.items()
-        }
+        return {key: value if type(value) in PLAIN_TYPES else Sealed(dumps(value)) for key, value in argument.items()}
     except Exception as error:
         raise serialization_error(method, [(name + 1 if isinstance(name, int) else name, argument)], error) from error
 
@@ -105,12 +115,6 @@ def reject_argument_type(kind: type, reason: str) -> None:
 def register_foreign_type(cls: type, kind: ForeignClass) -> None:
     """Make nodes keep instances of ``cls`` pickled, at any depth in an argument (see `external_objects`)."""
     ValuePickler.dispatch_table[cls] = foreign_reducer(cls, kind)
-
-
-def pickle_value(value: Any) -> bytes:
-    stream = io.BytesIO()
-    ValuePickler(stream, PICKLE_PROTOCOL).dump(value)
-    return stream.getvalue()
 
 
 def serialization_error(method: str, arguments: list[tuple[int | str, Any]], error: Exception) -> BadCall:

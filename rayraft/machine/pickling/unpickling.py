@@ -16,6 +16,7 @@ modules and its script.
 cloudpickle loads such a class in two steps, both of which are intercepted: it creates an empty `Skeleton`, and later
 sets its attributes. Classes can be compared only after the second step, when instances may already exist. So a call or
 a result whose class turns out to have an existing copy is loaded a second time, with that copy.
+Neither step runs for the classes in a prefix (`class_prefix`) that the receiver already knows.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ import io
 import pickle
 import re
 import sys
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, BinaryIO, NamedTuple, cast, get_origin
@@ -38,6 +40,7 @@ from rayraft.machine.code.purpose import Purpose
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.buffer_streams import Part, PartStream
 from rayraft.machine.pickling.by_value import original_class
+from rayraft.machine.pickling.class_prefix import EXPORTS_MODULE, body_pickle, exports_pickle, prefix_of
 from rayraft.machine.pickling.external_objects import Foreign, open_if_possible
 from rayraft.machine.pickling.fidelity.fallback import load_with_fallback
 from rayraft.machine.pickling.fidelity.identity import Owner
@@ -63,6 +66,7 @@ class ShippedClasses(dict[ModuleAndName, type]):
     """
 
     by_class_id: Mapping[str, type] = {}  # stored classes that save `CallUnpickler` from building those with these IDs
+    known_exports: Callable[[bytes], Sequence[Any] | None] | None = None  # the stored classes for a call's prefix
 
     def __init__(
         self,
@@ -148,6 +152,8 @@ def loads_call(
     """
     if type(data) is bytes and pickle.STACK_GLOBAL not in data and not names:  # it refers to no class or function
         return pickle.loads(data)
+    if purpose is Purpose.QUERY and (known_call := load_without_prefix(data, names, unshipped)) is not None:
+        return known_call
     unpickler = CallUnpickler(data, names, purpose)
     call = unpickler.load()
     if unshipped is not None:
@@ -162,6 +168,49 @@ def loads_call(
             call = unpickler.load()
             canonicalize([cls for cls in unpickler.all_created_classes if cls not in created], purpose, names)
     return call
+
+
+def load_without_prefix(
+    data: bytes | memoryview, names: Mapping[ModuleAndName, type], unshipped: list[ModuleAndName] | None = None
+) -> Any:
+    """Unpickle a call whose prefix the node knows, like `loads_call`. Return None if it must be loaded whole."""
+    known_exports = names.known_exports if isinstance(names, ShippedClasses) else None
+    if known_exports is None or (prefix := prefix_of(data)) is None or (exports := known_exports(prefix)) is None:
+        return None
+    unpickler = CallUnpickler(body_pickle(data, prefix, exports), names, Purpose.QUERY)
+    unpickler.exports = exports
+    try:
+        call = unpickler.load()
+    except Exception:  # the error must be the one that a node without the cache gets
+        return None
+    if unshipped is not None:
+        exported = [(each.__module__, each.__name__) for each in exports if isinstance(each, type)]
+        unshipped += [name for name in exported if names.get(name) is None]
+    return call
+
+
+class _SealedLoader:
+    """Unpickles the sealed values in one result, and loads each of their prefixes once."""
+
+    def __init__(self) -> None:
+        self._known_exports: dict[bytes, Sequence[Any]] = {}
+        self._last_prefix: bytes | None = None
+
+    def load(self, data: bytes) -> Any:
+        prefix = prefix_of(data, self._last_prefix)
+        if prefix is not None and LOADS_OVERRIDE.get() is None:
+            with suppress(Exception):  # loading it whole has a fallback, and explains errors
+                return self._load_body(data, prefix)
+        return loads_result(data)
+
+    def _load_body(self, data: bytes, prefix: bytes) -> Any:
+        self._last_prefix = prefix
+        if prefix not in self._known_exports:
+            self._known_exports[prefix] = loads_result(exports_pickle(prefix))
+        exports = self._known_exports[prefix]
+        unpickler = ResultUnpickler(body_pickle(data, prefix, exports))
+        unpickler.exports = exports
+        return unpickler.load()
 
 
 def loads_result(data: bytes | list[Part]) -> Any:
@@ -234,6 +283,7 @@ class ClassMappingUnpickler(pickle.Unpickler):
 
     records_imports = False  # whether the modules that by-value code uses go into `unpickled_globals`
     has_other_copies = False  # whether the pickle's classes are being merged with other copies
+    exports: Sequence[Any] = ()  # those of the prefix that `body_pickle` has removed
 
     def __init__(self, stream: BinaryIO, find: Callable[[ModuleAndName], Any] = lambda name: None) -> None:
         super().__init__(stream)
@@ -255,6 +305,8 @@ class ClassMappingUnpickler(pickle.Unpickler):
         return super().load()
 
     def find_class(self, module: str, name: str) -> Any:
+        if module == EXPORTS_MODULE:
+            return self.exports[int(name)]
         if module == _CLOUDPICKLE_MODULE:
             match name:
                 case "_make_skeleton_class":
@@ -377,7 +429,7 @@ class ResultUnpickler(ClassMappingUnpickler):
 
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) == ("_pickle", "loads"):  # a sealed value
-            return loads_result
+            return _SealedLoader().load
         self.last_class_looked_up = module, name
         return open_if_possible if (module, name) == _FOREIGN_CLASS else super().find_class(module, name)
 

@@ -55,6 +55,7 @@ KEY_LIFETIME_RULES = 5  # an idempotency key lasts an hour and has a type, and n
 FENCE_RULES = 5  # a fence lasts an hour, and a token is refused if a forgotten fence may have had a newer one
 OWNERSHIP_RULES = 5  # a shard refuses a command for the keys of another, even before its first move
 CHUNK_RULES = 5  # replicas compare digests that hash large containers in chunks
+COMPARISON_RULES = 5  # `compare_and_swap` compares instances of a script's classes with methods by content
 LATEST_RULES = 5
 RequestKey: TypeAlias = tuple[int, int]  # (session, number)
 

@@ -8,8 +8,8 @@ from unittest import mock
 import cloudpickle
 import pytest
 
-from rayraft.machine import calls
 from rayraft.machine.api.context import APPLY_CONTEXT
+from rayraft.machine.pickling import argument_pickler
 from rayraft.machine.wire.requests import DEFINITION_RULES
 from tests.machine.code.support import Client, Node, earlier_rules, processes  # noqa: F401
 from tests.machine.support import saved
@@ -74,12 +74,12 @@ def test_instances_stay_equal_when_a_global_is_an_enum_member_in_only_one_run() 
 def test_replicas_agree_across_a_rolling_upgrade(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng, script = random.Random(seed), ORDERS.replace("AMOUNT", "len(Status)") + "class Rush(Order): pass"
     clients = [Client(script=script.replace("# more members", more)) for more in ("", "SENT = 2") * 2]
-    stampers = {client: rng.choice([calls.with_stamp, lambda cls, reduced: reduced]) for client in clients}
+    stampers = {client: rng.choice([argument_pickler.with_stamp, lambda cls, reduced: reduced]) for client in clients}
     nodes, stored = [Node(), Node()], list[str]()
     for rules in [0] * rng.randint(1, 8) + [DEFINITION_RULES - 1] * 8:
         client, value = rng.choice(clients), rng.choice(["Order(1)", "Rush(1)", "Order(Line(1))"])
         monkeypatch.setattr(APPLY_CONTEXT, "rules", rules)
-        monkeypatch.setattr(calls, "with_stamp", stampers[client])
+        monkeypatch.setattr(argument_pickler, "with_stamp", stampers[client])
         stored.append(value)
         running, restored = (node.run(client.call("add", value)) for node in nodes)
         assert running == restored
@@ -141,7 +141,7 @@ def test_replicas_agree_after_a_running_client_changes_a_method(change: str) -> 
 @pytest.mark.parametrize("value", VALUES)
 def test_instance_from_a_client_that_sends_no_stamps_equals_a_new_one(value: str) -> None:
     node = Node()
-    with mock.patch.object(calls, "with_stamp", lambda cls, reduced: reduced):
+    with mock.patch.object(argument_pickler, "with_stamp", lambda cls, reduced: reduced):
         node.run(Client(script=KINDS).call("add", value))
     for each in (Node(saved(node.machine)), node):
         assert each.run(Client(script=KINDS).call("add", value)) == (1, 2)

@@ -1,0 +1,251 @@
+"""Pickle calls and sealed values. Their script classes go into a prefix (`class_prefix`), which is pickled once.
+
+A prefix is reused for the values of one call, and for later calls while a `PickleWatch` finds its classes unchanged.
+The classes of a value are found by trying: pickling starts again with a longer prefix whenever it meets another one.
+A value is pickled whole, without a prefix, if it contains a function by value or an object that belongs to its classes.
+"""
+
+from __future__ import annotations
+
+import copyreg
+import io
+import pickle
+from contextlib import suppress
+from enum import Enum
+from types import FunctionType
+from typing import Any, ClassVar, TypeAlias
+
+from rayraft.machine.code.class_parts import is_by_value
+from rayraft.machine.code.definition import resolve_namesakes, was_sent, with_stamp
+from rayraft.machine.code.modules import MAIN_MODULE
+from rayraft.machine.pickling.arguments import PICKLE_PROTOCOL, ValuePickler, is_flat_container, reduce_to_plain_scalar
+from rayraft.machine.pickling.buffer_streams import Part, PartList
+from rayraft.machine.pickling.class_prefix import make_prefix
+from rayraft.machine.pickling.fidelity.constants import is_compared_by_identity, is_sentinel
+from rayraft.machine.pickling.watch import PickleWatch, is_class_by_value
+
+_MAX_PICKLING_PASSES = 2  # the second one follows a change by `resolve_namesakes`
+_MAX_ROOTS = 6
+_MAX_CACHED_PREFIXES = 64
+_MAX_CACHED_BYTES = 16 << 20
+_MAX_COUNTED_PREFIXES = 1024
+# A prefix that is used only once is slower than none, so this many calls go without it.
+_SKIPS_WHEN_NEW = 2
+_SKIPS_WHEN_CHANGING = 64
+_REPEATS_BEFORE_WATCH = 3  # a watch costs several picklings, and some classes change with every call
+
+# The classes that were pickled by value, by ID, each with whether an earlier call has sent it.
+ScriptClasses: TypeAlias = dict[int, tuple[type, bool]]
+Prefixes: TypeAlias = dict[tuple[Any, ...], "_Prefix"]  # by pickler class and the IDs of the roots
+_cached_prefixes: Prefixes = {}
+_skips_left: dict[tuple[Any, ...], int] = {}  # by the same keys
+
+
+class _Restart(Exception):
+    """Ends an attempt to pickle a value. ``root`` is what the prefix lacks, or None if no prefix will do."""
+
+    def __init__(self, root: Any = None) -> None:
+        self.root = root
+
+
+class SealPickler(ValuePickler):
+    """Pickles a value that only clients unpickle."""
+
+    stamps_classes: ClassVar = False
+    may_skip_prefix: ClassVar = False  # `same` may have only the bytes of two sealed values to compare
+    new_output: ClassVar[Any] = io.BytesIO
+
+    output: Any
+    parts: PartList | None = None  # the output, while it refers to buffers
+    script_classes: ScriptClasses
+    may_restart = False
+    prefix: _Prefix | None = None
+
+    def written(self) -> list[Part]:
+        """Return the output so far. It is empty until the value is complete or has filled a frame of 64 KiB."""
+        return [self.output.getvalue()] if self.output.tell() else []
+
+    def reducer_override(self, obj: Any) -> Any:
+        """Stamp and collect the classes that are pickled by value. NotImplemented selects ordinary pickling.
+
+        A stamp identifies a class's definition, so that nodes can tell whether two copies are the same class.
+        """
+        if self.parts is not None:
+            # The object's reducer may overwrite a buffer, in which case the output switches to copies.
+            still_refers_to_buffers = self.parts.before_reducing(type(obj))
+            if not still_refers_to_buffers:
+                self.parts = None
+        if not issubclass(type(obj), (type, FunctionType)):
+            if self.prefix is not None and id(obj) in self.prefix.contents and not _may_be_copied(obj):
+                self._restart(obj if is_compared_by_identity(type(obj)) and is_sentinel(obj) else None)
+            return NotImplemented
+        if self.may_restart and obj.__module__ == MAIN_MODULE:  # spares the reduction
+            self._restart(obj if isinstance(obj, type) else None)
+        reduced = super().reducer_override(obj)
+        if type(obj) is FunctionType and reduced is not NotImplemented:
+            self._restart()
+        if not is_class_by_value(reduced):
+            return reduced
+        self._restart(obj)
+        self.script_classes.setdefault(id(obj), (obj, was_sent(obj)))
+        return with_stamp(obj, reduced) if self.stamps_classes else reduced
+
+    def _restart(self, root: Any = None) -> None:
+        """Start again with ``root`` in the prefix, or else without a prefix. Return if this attempt has none."""
+        if self.may_restart and root is not None and not self.written():  # a large value is not pickled many times
+            raise _Restart(root)
+        if self.prefix is not None:
+            raise _Restart
+        self.may_restart = False
+
+
+class CallPickler(SealPickler):
+    """Pickles a call into a `PartList`, which refers to large buffers instead of copying them."""
+
+    stamps_classes = True
+    may_skip_prefix = True
+    new_output = PartList
+
+    def written(self) -> list[Part]:
+        parts: PartList = self.output
+        return parts
+
+
+class PlainScalarPickler(CallPickler):
+    """Also pickles strings and numbers of other classes, such as enums, as built-in ones, which every node has."""
+
+    def reducer_override(self, obj: Any) -> Any:
+        reduced = reduce_to_plain_scalar(obj)
+        if reduced is NotImplemented:
+            return super().reducer_override(obj)
+        return reduced
+
+
+def _may_be_copied(obj: Any) -> bool:
+    """Return whether a value and its class need not share an object, such as a date that is a field's default."""
+    kind: Any = type(obj)
+    return issubclass(kind, Enum) or (kind.__eq__ is not object.__eq__ and not is_by_value(kind))
+
+
+class _Prefix:
+    """The pickle of some ``roots``, which are classes and sentinels, and the memo with which a body continues it."""
+
+    def __init__(self, kind: type[SealPickler], roots: tuple[Any, ...], classes: ScriptClasses) -> None:
+        pickler = _dump(kind, roots, classes)
+        self.contents: dict[int, tuple[int, Any]] = pickler.memo.copy()  # each object with its slot, by ID
+        exports = {key: self.contents[key] for key in (*map(id, roots), *classes) if key in self.contents}
+        slots = len(self.contents)
+        self.data = make_prefix(b"".join(pickler.written()), slots, [slot for slot, _ in exports.values()])
+        # A pickler numbers its slots by the size of its memo. It never looks up an int, so ints can fill them.
+        objects = [*range(slots), *(each for _, each in exports.values())]
+        self.template = kind(io.BytesIO(), PICKLE_PROTOCOL)
+        self.template.memo = dict(zip(map(id, objects), enumerate(objects), strict=True))
+        self.repeats = 0  # how often these bytes were pickled again
+        self.watch: PickleWatch | None = None
+
+
+def _current_prefix(
+    key: tuple[Any, ...], kind: type[SealPickler], roots: tuple[Any, ...], classes: ScriptClasses
+) -> _Prefix:
+    """Return the cached prefix if its classes are unchanged, and otherwise a new one."""
+    last = _cached_prefixes.get(key)
+    if last is not None and last.watch is not None and last.watch.is_unchanged():
+        return last
+    watch = None
+    if last is not None and last.repeats == _REPEATS_BEFORE_WATCH:
+        with suppress(Exception):  # pickling reports the error
+            watch = PickleWatch(roots, lambda stream: _new_pickler(kind, stream, {}))
+    prefix = _Prefix(kind, roots, classes)  # after the watch, which then sees what other threads change meanwhile
+    prefix.watch = watch
+    if last is not None and last.watch is None and watch is None:
+        if last.data == prefix.data:
+            prefix.repeats = last.repeats + 1
+        elif kind.may_skip_prefix:
+            _skips_left[key] = _SKIPS_WHEN_CHANGING
+    cached_bytes = sum(len(each.data) for each in [*_cached_prefixes.values()])
+    if len(_cached_prefixes) >= _MAX_CACHED_PREFIXES or cached_bytes > _MAX_CACHED_BYTES:
+        _cached_prefixes.clear()
+    _cached_prefixes[key] = prefix
+    return prefix
+
+
+def _take_skip(key: tuple[Any, ...]) -> bool:
+    """Return whether a call should go without this prefix."""
+    if len(_skips_left) >= _MAX_COUNTED_PREFIXES:
+        _skips_left.clear()
+    skips_left = _skips_left.get(key, _SKIPS_WHEN_NEW)
+    _skips_left[key] = max(skips_left - 1, 0)
+    return skips_left > 0
+
+
+def _new_pickler(kind: type[SealPickler], output: Any, classes: ScriptClasses) -> SealPickler:
+    pickler = kind(output, PICKLE_PROTOCOL)
+    pickler.output = output
+    pickler.script_classes = classes
+    if type(output) is PartList:
+        pickler.parts = output
+    return pickler
+
+
+def _dump(
+    kind: type[SealPickler],
+    value: Any,
+    classes: ScriptClasses,
+    may_restart: bool = False,
+    prefix: _Prefix | None = None,
+) -> SealPickler:
+    """Make one attempt to pickle a value, and return the pickler."""
+    for _ in range(_MAX_PICKLING_PASSES):
+        pickler = _new_pickler(kind, kind.new_output(), classes)
+        pickler.may_restart = may_restart
+        if prefix is not None:
+            pickler.prefix = prefix
+            pickler.memo = prefix.template.memo
+        pickler.dump(value)
+        may_have_namesakes = len(classes) > 1 and prefix is None and kind.stamps_classes
+        # Telling classes of one name apart may change the stamps and IDs that pickles already contain.
+        if not (may_have_namesakes and resolve_namesakes([*classes.values()])):
+            break
+        _cached_prefixes.clear()
+    return pickler
+
+
+def pickle_argument(
+    kind: type[SealPickler], prefixes: Prefixes | None, value: Any, roots: tuple[Any, ...] = ()
+) -> list[Part]:
+    """Return the parts of a value's pickle. The values of one call share ``prefixes``. None allows no prefix."""
+    classes: ScriptClasses = {}
+    prefix = None
+    while prefixes is not None:
+        if roots:
+            key = kind, *map(id, roots)
+            if kind.may_skip_prefix and _take_skip(key):
+                break
+            if key not in prefixes:
+                prefixes[key] = _current_prefix(key, kind, roots, classes)
+            prefix = prefixes[key]
+        try:
+            body = _dump(kind, value, classes, True, prefix).written()
+        except _Restart as restart:
+            if restart.root is None or len(roots) == _MAX_ROOTS:
+                break
+            roots += (restart.root,)
+        else:
+            return body if prefix is None else [prefix.data, *body]
+    return _dump(kind, value, classes).written()
+
+
+def pickle_sealed(prefixes: Prefixes | None, value: Any) -> bytes:
+    """Pickle a value for a built-in store."""
+    if is_flat_container(value):  # the same bytes, without the cost of creating a pickler
+        return pickle.dumps(value, PICKLE_PROTOCOL)
+    roots: tuple[Any, ...] = ()
+    if prefixes and (SealPickler, id(type(value))) in prefixes and _is_pickled_with_its_class(type(value)):
+        roots = (type(value),)  # this saves the attempt that would find it
+    return b"".join(pickle_argument(SealPickler, prefixes, value, roots))
+
+
+def _is_pickled_with_its_class(kind: Any) -> bool:
+    if kind in copyreg.dispatch_table:
+        return False
+    return kind.__reduce_ex__ is object.__reduce_ex__ and kind.__reduce__ is object.__reduce__
