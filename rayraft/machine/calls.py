@@ -37,6 +37,8 @@ from rayraft.machine.pickling.argument_pickler import (
     CallPickler,
     PlainScalarPickler,
     Prefixes,
+    SharedPrefixPickler,
+    gains_from_shared_prefixes,
     pickle_argument,
     pickle_sealed,
 )
@@ -265,15 +267,20 @@ def encode_call(
                 break
 
     # Seal the arguments that only clients unpickle. A method marked with PLAIN_SCALARS has none.
+    shares_prefixes = False
     if sealed and not is_plain and PLAIN_SCALARS not in sealed:
-        dumps = partial(pickle_sealed, _new_prefixes())
+        prefixes = _new_prefixes()
+        dumps = partial(pickle_sealed, prefixes)
         args = tuple(seal_argument(method, position, argument, sealed, dumps) for position, argument in enumerate(args))
         kwargs = {name: seal_argument(method, name, argument, sealed, dumps) for name, argument in kwargs.items()}
         if kwargs.get("ttl") is not None:  # only a built-in store's methods have ``sealed``
             kwargs["ttl"] = ttl_seconds(kwargs["ttl"])
+        shares_prefixes = bool(prefixes) and gains_from_shared_prefixes([*args, *kwargs.values()])
 
     # Prefer MessagePack, which also carries sealed arguments.
-    if is_plain or (not kwargs and all(map(_fits_msgpack_in_store if sealed else _fits_msgpack, args))):
+    if is_plain or (
+        not kwargs and not shares_prefixes and all(map(_fits_msgpack_in_store if sealed else _fits_msgpack, args))
+    ):
         try:
             return _encode_msgpack((method, *args))
         except (OverflowError, UnicodeEncodeError):  # only pickle handles ints over 64 bits and lone surrogates
@@ -285,6 +292,8 @@ def encode_call(
 
     # Otherwise pickle the whole call, and send that as MessagePack bytes.
     pickler_class = PlainScalarPickler if PLAIN_SCALARS in sealed else CallPickler
+    if shares_prefixes:
+        pickler_class = SharedPrefixPickler
     try:
         parts = pickle_argument(pickler_class, _new_prefixes(), (method, args, kwargs))
         size = sum(map(len, parts))

@@ -9,9 +9,13 @@ from __future__ import annotations
 
 import copyreg
 import io
+import operator
 import pickle
+from collections.abc import Iterable
 from contextlib import suppress
 from enum import Enum
+from functools import cached_property
+from itertools import islice
 from types import FunctionType
 from typing import Any, ClassVar, TypeAlias
 
@@ -20,12 +24,15 @@ from rayraft.machine.code.definition import resolve_namesakes, was_sent, with_st
 from rayraft.machine.code.modules import MAIN_MODULE
 from rayraft.machine.pickling.arguments import PICKLE_PROTOCOL, ValuePickler, is_flat_container, reduce_to_plain_scalar
 from rayraft.machine.pickling.buffer_streams import Part, PartList
-from rayraft.machine.pickling.class_prefix import make_prefix
+from rayraft.machine.pickling.class_prefix import make_prefix, prefix_of
 from rayraft.machine.pickling.fidelity.constants import is_compared_by_identity, is_sentinel
 from rayraft.machine.pickling.watch import PickleWatch, is_class_by_value
+from rayraft.machine.sealed import Sealed
 
 _MAX_PICKLING_PASSES = 2  # the second one follows a change by `resolve_namesakes`
 _MAX_ROOTS = 6
+_MIN_SHARING_VALUES = 16
+_MAX_EXPANDED_BYTES = 64 << 20  # the limits on the size of a call see only its pickle
 _MAX_CACHED_PREFIXES = 64
 _MAX_CACHED_BYTES = 16 << 20
 _MAX_COUNTED_PREFIXES = 1024
@@ -119,6 +126,44 @@ class PlainScalarPickler(CallPickler):
         if reduced is NotImplemented:
             return super().reducer_override(obj)
         return reduced
+
+
+class _Concatenation(tuple[bytes, bytes]):
+    """Unpickles as the sum of its two items."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return operator.add, (*self,)
+
+
+class SharedPrefixPickler(CallPickler):
+    """Sends a prefix that many sealed values have only twice. Unpickling the call makes each value whole again."""
+
+    _last_prefix: bytes | None = None
+
+    @cached_property
+    def _sent_prefixes(self) -> dict[bytes, bytes]:
+        return {}
+
+    def reducer_override(self, obj: Any) -> Any:
+        if type(obj) is _Concatenation:
+            return obj.__reduce__()
+        if type(obj) is not Sealed or (prefix := prefix_of(obj.data, self._last_prefix)) is None:
+            return super().reducer_override(obj)
+        is_first = prefix not in self._sent_prefixes
+        self._last_prefix = self._sent_prefixes.setdefault(prefix, prefix)  # the memo knows it by identity
+        if is_first:  # it stays whole, so that `find_code` sees its classes
+            return NotImplemented
+        return Sealed, (_Concatenation((self._last_prefix, obj.data[len(prefix) :])),)
+
+
+def gains_from_shared_prefixes(arguments: Iterable[Any]) -> bool:
+    """Return whether sealed arguments have many values with a prefix, but few enough for a node to expand at once."""
+    values = [value for argument in arguments if type(argument) is dict for value in argument.values()]
+    pickles = [value.data for value in values if type(value) is Sealed]
+    if sum(map(len, pickles)) > _MAX_EXPANDED_BYTES:
+        return False
+    with_prefix = islice(filter(prefix_of, pickles), _MIN_SHARING_VALUES)
+    return len([*with_prefix]) == _MIN_SHARING_VALUES
 
 
 def _may_be_copied(obj: Any) -> bool:

@@ -332,3 +332,15 @@ def test_functions_with_other_variables_differ() -> None:
 @pytest.mark.parametrize("value", [{"name": "a", "tries": 1}, [1.5, None, bytes(100_000)], {"tags": ["x"]}, (1, {2})])
 def test_a_value_without_script_classes_keeps_its_bytes(value: Any) -> None:
     assert pickle_sealed({}, value) == pickle_value(value)
+
+
+def test_a_call_with_many_values_has_their_classes_twice_but_stores_whole_values() -> None:
+    client, store = Client(script=KINDS), ObjectMachine(rayraft.KeyValue)
+    items = value_of(client, "{str(n): (Job(n), Plain(n), n, [n])[n % 4] for n in range(100)}")
+    encoded = encode_call("put_many", (items,), {}, store.sealed["put_many"])
+    assert encoded.count(b"_make_skeleton_class") == 2 * 2
+    assert find_code(decode_calls(pack_calls([encoded]))[0]) == "the class __main__.Job"
+    assert store.reject_unloadable_calls(pack_calls([encoded])) == pack_calls([encoded])
+    store.apply(pack_calls([encoded]))
+    assert store.instance.obj.get("96").data == pickle_sealed({}, items["96"])
+    assert dict(result_of(call(store, "scan"))) == items
