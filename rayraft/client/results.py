@@ -27,6 +27,7 @@ from rayraft.client.endpoints import PendingReply
 from rayraft.client.hints import WAIT_HINT, UsageHintMeta, missing_attribute_error
 from rayraft.client.process.interrupts import wait_for
 from rayraft.client.process.owner import CallOwner
+from rayraft.client.process.resumed import resume_tasks
 from rayraft.client.requests.node_errors import NodeErrors, copy_error
 from rayraft.client.trace import CommandTrace
 from rayraft.client.unretrieved import ErrorTracker
@@ -111,10 +112,9 @@ class Awaiters:
         if positions is not None:
             still_waiting = {future: position for future, position in futures.items() if position not in positions}
         self.futures = still_waiting
-        for future in futures:
-            # A future is already done if its caller was cancelled.
-            if not future.done() and future not in still_waiting:
-                future.set_result(answered)
+        # A future is already done if its caller was cancelled.
+        if woken := [future for future in futures if not future.done() and future not in still_waiting]:
+            resume_tasks(self.loop, woken, answered)
         if not still_waiting:
             self._timer.cancel()
 

@@ -10,7 +10,9 @@ import signal
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from contextvars import Context
 from dataclasses import dataclass, field, replace
 from queue import Empty, SimpleQueue
 from typing import Any
@@ -412,6 +414,12 @@ STORES: dict[str, Store] = {}
 
 def access_to(client: Client) -> ClientProvider:
     return ClientProvider(lambda _: (client, client.hold()), client.config)
+
+
+def as_another_caller(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Call a function in a new thread, whose calls follow none of this one's."""
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(Context().run, function, *args, **kwargs).result()
 
 
 def is_main_thread_blocked() -> bool:

@@ -10,7 +10,6 @@ import traceback
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from contextvars import Context
 from itertools import count
 from types import SimpleNamespace
 from typing import Any
@@ -35,6 +34,7 @@ from tests.client.support import (
     FlakyGroup,
     Scenario,
     Scripted,
+    as_another_caller,
     results,
     scenario,
     scenario_in_session,
@@ -243,7 +243,7 @@ def test_leader_change_resends_in_flight_requests_once_and_in_order() -> None:
         s.tell_of_leader(new, term=9)  # no news
         for call in before:
             call.fail()  # the old leader's process is gone: known already
-        Context().run(s.look, "k")  # as another caller
+        as_another_caller(s.look, "k")
         look = s.next()
         assert (look.kind, look.node) == ("query", new), "an answer to an old attempt counted against the new leader"
         for call in after:

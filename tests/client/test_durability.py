@@ -6,7 +6,6 @@ import asyncio
 import gc
 import pickle
 from collections.abc import Iterator
-from contextvars import Context
 from typing import Any
 
 import pytest
@@ -19,7 +18,7 @@ from rayraft.machine.wire.archived_calls import ArchivedCall
 from rayraft.testing import Sandbox
 from rayraft.workflows.values.code import flag_as_archived, is_flagged_as_archived, modules_digest
 from tests.client.fake_archive import FakeArchive
-from tests.client.support import WAIT_TIMEOUT, scenario
+from tests.client.support import WAIT_TIMEOUT, as_another_caller, scenario
 from tests.sharding.support import Spread, side_by_side
 from tests.support import until
 
@@ -101,10 +100,10 @@ def test_stalled_archive_upload_delays_only_callers_with_archive_durability(sand
     kv.put("n", 0)
     archive.pause()
     results = [kv.increment.remote("n") for _ in range(1000)]
-    read = Context().run(kv.get.remote, "n")  # as another caller
+    read = as_another_caller(kv.get.remote, "n")
     archive.wait_until_holding(ArchivedCall.COMMAND)
     archive.wait_until_holding(ArchivedCall.QUERY)
-    assert Context().run(ordinary.increment, "other") == 1
+    assert as_another_caller(ordinary.increment, "other") == 1
     assert not any(result.done() for result in (*results, read))
     archive.resume()
     assert [result.result() for result in results] == [*range(1, 1001)]
@@ -301,7 +300,7 @@ def test_lock_release_does_not_block_during_an_archive_outage(sandbox: Sandbox) 
         coord.withdraw.remote("nobody#1")
     until(lambda: client.node_errors.reasons)
     held.release()
-    assert Context().run(rayraft.Lock(ordinary, "l").acquire, timeout=WAIT_TIMEOUT)
+    assert as_another_caller(rayraft.Lock(ordinary, "l").acquire, timeout=WAIT_TIMEOUT)
 
 
 def test_lock_acquire_raises_while_archiving_is_off_and_works_once_it_is_on(sandbox: Sandbox) -> None:

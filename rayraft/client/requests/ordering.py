@@ -1,11 +1,15 @@
 """Keep each caller's calls in order: a query waits for its earlier commands, and a command for its earlier queries.
 
 A caller is a `contextvars` context, which means a thread or an asyncio task. A new task starts with the calls of
-its creator, so `asyncio.gather` and `asyncio.wait_for` keep the order, but sibling tasks do not wait for each other.
+its creator, so `asyncio.gather` and `asyncio.wait_for` keep the order.
+
+Within one client, the tasks of a thread also follow each other (`ThreadCalls`). Between clients they do not, because
+that wait blocks the event loop.
 """
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Iterable, Mapping
 from contextvars import ContextVar
 from time import monotonic
@@ -16,6 +20,7 @@ from weakref import ref
 from msgspec import Struct
 
 from rayraft.client.process import unawaited
+from rayraft.client.process.resumed import is_resumed_by_reply
 from rayraft.client.reads import Reads
 from rayraft.client.requests.lane import CallLane
 from rayraft.client.requests.node_errors import NodeErrors
@@ -32,6 +37,20 @@ class OwnCommands(Struct, gc=False):
     timeout_at: float
 
 
+class ThreadCalls(threading.local):
+    """The packets that this thread and its tasks do not wait for. Some may have completed.
+
+    A query does not follow another task's command if each task sent its call right after a reply had resumed it. The
+    network has decided their order, and keeping it would cost tasks that call in a loop a round trip for each switch.
+    """
+
+    def __init__(self) -> None:
+        self.commands: dict[ref[Packet], OwnCommands] = {}
+        self.commands_after_replies: dict[ref[Packet], OwnCommands] = {}
+        self.queries: dict[ref[Packet], object] = {}
+
+
+thread_calls = ThreadCalls()
 # Tasks share a mapping, so it is replaced and never changed. The keys are weak because a thread may never call again.
 _pending: ContextVar[Mapping[ref[Packet], OwnCommands]] = ContextVar("rayraft_commands", default=MappingProxyType({}))
 tracked_commands = _pending.get
@@ -44,7 +63,7 @@ def track_command(packet: Packet, scope: object, timeout_s: float) -> None:
     """Record that the caller has added a command to ``packet`` and does not wait for it."""
     pending, key, timeout_at = tracked_commands(), ref(packet), monotonic() + timeout_s
     if key not in pending:
-        updated = {key: OwnCommands(scope, timeout_at)}
+        updated = {key: _track_in_thread(key, scope, timeout_at)}
         for other in pending:  # `_without_completed`, inlined because a coroutine gets here on every call
             if (earlier := other()) is not None and not earlier.done:
                 updated[other] = pending[other]
@@ -55,9 +74,25 @@ def track_command(packet: Packet, scope: object, timeout_s: float) -> None:
         own.timeout_at = timeout_at
 
 
+def _track_in_thread(key: ref[Packet], scope: object, timeout_at: float) -> OwnCommands:
+    """Return a record for the caller. The thread keeps the one with the latest timeout."""
+    own = OwnCommands(scope, timeout_at)
+    commands = thread_calls.commands_after_replies if is_resumed_by_reply() else thread_calls.commands
+    known = commands.get(key)
+    if known is None:
+        _drop_completed(commands)
+    if known is None or known.timeout_at < timeout_at:
+        commands[key] = own
+    return own
+
+
 def track_query(packet: Packet, scope: object) -> None:
     """Record that the caller has added a query to ``packet`` and does not wait for it."""
-    pending, updated = tracked_queries(), {ref(packet): scope}
+    key, queries = ref(packet), thread_calls.queries
+    if key not in queries:
+        _drop_completed(queries)
+        queries[key] = scope
+    pending, updated = tracked_queries(), {key: scope}
     for other in pending:  # `_without_completed`, inlined because a coroutine gets here on every call
         if (earlier := other()) is not None and not earlier.done:
             updated[other] = pending[other]
@@ -68,16 +103,32 @@ def earlier_queries(scope: object) -> list[Packet]:
     """Return the caller's pending queries in one client. One without a reply fails soon after its deadline."""
     pending = _without_completed(tracked_queries())
     _queries.set(pending)
+    return _queries_in(pending, scope)
+
+
+def _queries_in(pending: Mapping[ref[Packet], object], scope: object) -> list[Packet]:
     return [packet for key, own in pending.items() if own is scope and (packet := key()) is not None]
 
 
 def earlier_commands(scope: object) -> list[Packet]:
-    """Return the caller's pending commands in one client.
-
-    Commands that have timed out are left out. Otherwise a group that refuses writes would block the caller's reads.
-    """
-    pending, now = _without_completed(_pending.get()), monotonic()
+    """Return the caller's pending commands in one client."""
+    pending = _without_completed(_pending.get())
     _pending.set(pending)
+    return _commands_in(pending, scope)
+
+
+def _commands_of_thread(scope: object) -> list[Packet]:
+    """Return the pending commands of this thread's tasks that the caller's next query follows."""
+    packets = _commands_in(_drop_completed(thread_calls.commands), scope)
+    after_replies = _drop_completed(thread_calls.commands_after_replies)
+    if not is_resumed_by_reply():
+        packets += _commands_in(after_replies, scope)
+    return packets
+
+
+def _commands_in(pending: Mapping[ref[Packet], OwnCommands], scope: object) -> list[Packet]:
+    """Leave out commands that have timed out. Otherwise a group that refuses writes would block the caller's reads."""
+    now = monotonic()
     return [
         packet
         for key, own in pending.items()
@@ -107,6 +158,14 @@ def _without_completed(pending: Mapping[ref[Packet], Tracked]) -> dict[ref[Packe
     return {key: own for key, own in pending.items() if (packet := key()) is not None and not packet.done}
 
 
+def _drop_completed(pending: dict[ref[Packet], Tracked]) -> dict[ref[Packet], Tracked]:
+    """Return a copy of the rest, which the calls of a finalizer cannot change."""
+    for key in [*pending]:
+        if (packet := key()) is None or packet.done:
+            pending.pop(key, None)
+    return pending.copy()
+
+
 class QueryOrder:
     """Holds each query of one client, unless it is stale, until its caller's earlier commands have completed.
 
@@ -129,6 +188,16 @@ class QueryOrder:
         """Return the queries that must not see the caller's next command."""
         return earlier_queries(self.scope) + [packet for packet in self.rerouted_queries if not packet.done]
 
+    def calls_in_thread_before(self, reads: Reads | None) -> list[Packet]:
+        """Return the calls of the other kind that the caller's next call in this client must follow."""
+        if reads is None:
+            packets = self.queries_before() + _queries_in(_drop_completed(thread_calls.queries), self.scope)
+        elif reads.consistency is Consistency.STALE:
+            return []
+        else:
+            packets = _commands_of_thread(self.scope) + self.commands_before(reads)
+        return [*dict.fromkeys(packets)]
+
     def commands_before(self, reads: Reads) -> list[Packet]:
         """Return the commands that the caller's next query must see."""
         if reads.consistency is Consistency.STALE:
@@ -138,7 +207,7 @@ class QueryOrder:
 
     def hold_next_command(self, lane: CallLane, wake: Callable[[], None]) -> None:
         """Make the next command in ``lane`` wait for the queries that must not see it."""
-        if lane.hold_next_command(self.queries_before()):
+        if lane.hold_next_command(self.calls_in_thread_before(None)):
             wake()  # the client thread does not know about this packet yet
         self.rerouted_queries = []  # later commands are behind this one
 

@@ -31,6 +31,7 @@ from rayraft.client.requests.lane import MAX_HELD_COMMAND_PACKETS, CallLane, Hel
 from rayraft.client.requests.node_errors import NodeErrors
 from rayraft.client.requests.ordering import (
     QueryOrder,
+    thread_calls,
     track_command,
     track_query,
     tracked_commands,
@@ -167,7 +168,8 @@ class Pipeline(ABC):
         elif self.other_level is not None:
             self.other_level.wait_for_own_calls(reads, timeout_s)
         with self.lock:
-            if reads is None and (tracked_queries() or self.query_order.rerouted_queries):
+            follows_queries = reads is None and (thread_calls.queries or tracked_queries())
+            if follows_queries or (reads is None and self.query_order.rerouted_queries):
                 self._wait_for_fewer_held_commands(timeout_s)
             # 1. Admit the call. `Backlog.admit` waits for room or raises, so it is skipped if neither can be needed.
             is_full = backlog.size + size > config.max_open_bytes or backlog.calls >= config.max_open_calls
@@ -186,15 +188,16 @@ class Pipeline(ABC):
                 packet = lane.current_packet
                 coalescer = lane.coalescer
                 if reads is None:
-                    if tracked_queries() or self.query_order.rerouted_queries:  # they must not see this command
+                    if follows_queries or self.query_order.rerouted_queries:  # they must not see this command
                         self.query_order.hold_next_command(lane, self.thread.wake)
                         packet = lane.current_packet
                     if not waits:  # the caller's later queries must see this command
                         track_command(packet, self.query_order.scope, timeout_s)
                 else:
-                    # A quick check for pending commands: the caller's own, or those rerouted from other shards.
-                    if tracked_commands() or self.query_order.rerouted_commands:
-                        commands = self.query_order.commands_before(reads)
+                    # A quick check for pending commands: the thread's, or those rerouted from other shards.
+                    has_commands = thread_calls.commands or thread_calls.commands_after_replies or tracked_commands()
+                    if has_commands or self.query_order.rerouted_commands:
+                        commands = self.query_order.calls_in_thread_before(reads)
                         if commands:
                             packet = lane.packet_behind(commands, config)
                     if not waits and ref(packet) not in tracked_queries():
@@ -281,7 +284,7 @@ class Pipeline(ABC):
             packet.close()
             earlier_commands = None  # those that a packet of queries must wait for
             if lane.reads is not None:
-                earlier_commands = self.query_order.commands_before(lane.reads)
+                earlier_commands = self.query_order.calls_in_thread_before(lane.reads)
             else:
                 self.query_order.hold_next_command(lane, self.thread.wake)
             if earlier_commands:

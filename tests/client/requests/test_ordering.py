@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+import rayraft
 from rayraft.client.client import Client
 from rayraft.client.config import ClientConfig
 from rayraft.client.handle import Handle
@@ -19,6 +20,7 @@ from rayraft.machine.calls import encode_call
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.wire.requests import Status
 from tests.client.support import WAIT_TIMEOUT, FlakyGroup, Scenario, Store, access_to, scenario_in_session
+from tests.coordination.support import solo
 from tests.support import until
 
 
@@ -60,7 +62,7 @@ def test_stale_queries_and_other_threads_do_not_wait() -> None:
         assert [each.result() for each in mine] == [1, 2]
 
 
-def test_task_waits_for_its_creator_but_not_for_its_siblings() -> None:
+def test_query_waits_for_the_commands_of_other_tasks() -> None:
     async def write() -> None:
         s.note("sibling")
 
@@ -68,9 +70,60 @@ def test_task_waits_for_its_creator_but_not_for_its_siblings() -> None:
         return is_held(s, s.look("query"))
 
     async def main() -> None:
-        assert await asyncio.gather(write(), read_is_held()) == [None, False]
+        assert await asyncio.gather(write(), read_is_held()) == [None, True]
         s.note("creator")
         assert all(await asyncio.gather(read_is_held(), asyncio.wait_for(read_is_held(), WAIT_TIMEOUT)))
+
+    with scenario_in_session() as s:
+        asyncio.run(main())
+
+
+def test_tasks_of_one_thread_keep_their_order() -> None:
+    async def read() -> Any:
+        return await kv.get.remote("n")
+
+    async def write(value: int) -> None:
+        await kv.put.remote("n", value)
+
+    async def read_and_write(value: int) -> None:
+        await read()
+        _ = kv.put.remote("own", value)
+        assert await kv.get.remote("own") == value
+        _ = kv.put.remote("own", -value)
+        assert await asyncio.to_thread(kv.get, "own") == -value
+
+    async def main() -> None:
+        for value in range(1, 30):
+            _ = kv.put.remote("n", value)
+            assert await asyncio.gather(read(), write(0), read()) == [value, None, 0]
+            await read_and_write(value)
+
+    with solo(rayraft.KeyValue, "kv") as group:
+        kv = group.connect()
+        asyncio.run(main())
+
+
+def test_tasks_that_replies_have_resumed_wait_only_for_their_own_commands() -> None:
+    async def write(reply: Any) -> bool:
+        await reply
+        s.note("command")
+        return is_held(s, s.look("own"))
+
+    async def read(reply: Any) -> bool:
+        await reply
+        return is_held(s, s.look("unrelated"))
+
+    async def read_later(reply: Any) -> bool:
+        await reply
+        await asyncio.sleep(0)
+        return is_held(s, s.look("later"))
+
+    async def main() -> None:
+        reply = s.note("first")
+        tasks = asyncio.gather(write(reply), read(reply), read_later(reply))
+        await asyncio.sleep(0)
+        s.next().ok()
+        assert await tasks == [True, False, True]
 
     with scenario_in_session() as s:
         asyncio.run(main())

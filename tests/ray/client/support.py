@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import contextvars
 import os
 import socket
 import subprocess
@@ -17,6 +16,7 @@ import rayraft
 from rayraft.lab.ports import reserve_port
 from rayraft.machine.wire.large_results import MAX_INLINE_RESULT_BYTES
 from rayraft.ray.admin.deadlines import poll
+from tests.client.support import as_another_caller
 from tests.support import HANG_TIMEOUT, until
 
 MIB = 1 << 20
@@ -61,7 +61,7 @@ def check_large_and_slow_queries(store: rayraft.Handle, gate: Path) -> None:
     with rayraft.watch(store, "part") as watch:
         assert [watch.next(HANG_TIMEOUT)[1:3] for _ in expected] == expected
 
-    slow = contextvars.Context().run(store.count_when_open.remote, str(gate))  # as another caller, whom no put awaits
+    slow = as_another_caller(store.count_when_open.remote, str(gate))  # no put awaits it
     until(Path(f"{gate}.begun").exists)
     store.put("part000", "written meanwhile")
     assert store.get("part000") == "written meanwhile"

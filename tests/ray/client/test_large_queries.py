@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextvars
 import os
 from collections.abc import Callable
 from pathlib import Path
@@ -10,6 +9,7 @@ from pathlib import Path
 import pytest
 
 import rayraft
+from tests.client.support import as_another_caller
 from tests.ray.client.support import Parts, check_large_and_slow_queries
 from tests.support import HANG_TIMEOUT, until
 
@@ -36,7 +36,7 @@ def test_large_and_slow_queries_leave_the_group_serving(store: rayraft.Handle, t
 
 def test_endless_query_blocks_no_writes_and_its_process_is_killed(store: rayraft.Handle, tmp_path: Path) -> None:
     assert store.increment("writes") == 1
-    endless = contextvars.Context().run(store.spin.remote, str(tmp_path))  # as another caller
+    endless = as_another_caller(store.spin.remote, str(tmp_path))
     [first] = until(lambda: os.listdir(tmp_path))
     assert store.increment("writes") == 2
     assert endless.result() == "done"
