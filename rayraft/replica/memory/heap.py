@@ -6,10 +6,12 @@ until `collect_all`, which `rayraft.ray.process.garbage` schedules.
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import gc
 import os
 import sys
+import threading
 from types import FrameType
 from typing import NamedTuple
 
@@ -18,6 +20,7 @@ from rayraft.replica.memory.headroom import headroom, heap_bytes
 GC_THRESHOLD = 10_000  # allocations; exceeds those of in-flight calls, which reference counting frees
 MIN_GROWTH_BYTES = 16 << 20
 MIN_GARBAGE_FRACTION = 0.1  # of the heap; less is not worth a pause
+TRIM_DELAY_SECONDS = 2.0
 IS_INCREMENTAL = not gc.get_threshold()[2]  # early Python 3.14, whose increments may skip young garbage
 
 _malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", lambda _: 0)  # only in glibc
@@ -76,6 +79,24 @@ def collect_all() -> None:
         gc.unfreeze()
     gc.collect()
     _malloc_trim(0)
+
+
+class DelayedTrim:
+    """Returns free memory to the system, which glibc keeps if it lies below any block that is still in use."""
+
+    def __init__(self) -> None:
+        self._timer: threading.Timer | None = None
+
+    def schedule(self) -> None:
+        """Trim in a thread once the requests for it pause, so that a series of large replies reuses its memory."""
+        if not is_freezing():  # the process is not the node's own
+            return
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = threading.Timer(TRIM_DELAY_SECONDS, _malloc_trim, (0,))
+        self._timer.name, self._timer.daemon = "rayraft-trim", True
+        with contextlib.suppress(RuntimeError):  # without a thread, the memory stays available to this process
+            self._timer.start()
 
 
 def trial_collection() -> bytes:

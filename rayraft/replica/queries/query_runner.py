@@ -48,6 +48,7 @@ from rayraft.replica.clock import TurnClock
 from rayraft.replica.faults.health import StateHealth
 from rayraft.replica.memory.forked import ChildFailed
 from rayraft.replica.memory.headroom import has_memory_to_fork, headroom
+from rayraft.replica.memory.heap import DelayedTrim
 from rayraft.replica.memory.pausing import MAX_QUERY_PAUSE_SECONDS, ApplyPause, endless_query_error
 from rayraft.replica.queries.spool import MemorySpool, Spool
 from rayraft.replica.queries.stalls import QueryStalls
@@ -170,6 +171,7 @@ class QueryRunner:
         # The start of the last turn, and the time spent on queries in it.
         self._turn_start = self._query_seconds_this_turn = 0.0
         self._slow_methods: set[str] = set()
+        self._trim = DelayedTrim()
         self._trusted_fast_until: dict[str, float] = {}  # method -> time until which it is not suspected
         self.deferred_queries: dict[int, DeferredQuery] = {}  # by ticket, oldest first; call `advance` while not empty
 
@@ -527,6 +529,8 @@ class QueryRunner:
             del self.deferred_queries[job.ticket]
         self._close_spool(job)
         self._reply_to_waiting_call(job, data)
+        if job.has_oversized_reply:
+            self._trim.schedule()
 
     def reject_all(self, data: bytes) -> None:
         """Reject the deferred queries. If the node has only lost leadership, those that have started continue."""

@@ -131,6 +131,19 @@ def test_large_reply_arrives_in_chunks_from_one_consistent_state(
         assert not group.do(lambda: group.replica.query_runner.deferred_queries)
 
 
+def test_node_returns_the_memory_of_a_refused_reply(monkeypatch: pytest.MonkeyPatch) -> None:
+    trims: list[int] = []
+    monkeypatch.setattr(large_results, "MAX_REPLY_BYTES", 10_000)
+    monkeypatch.setattr("rayraft.replica.memory.heap.is_freezing", lambda: True)
+    monkeypatch.setattr("rayraft.replica.memory.heap.TRIM_DELAY_SECONDS", 0)
+    monkeypatch.setattr("rayraft.replica.memory.heap._malloc_trim", trims.append)
+    with forking(rayraft.KeyValue) as (_, kv):
+        kv.put_many(ITEMS)
+        with pytest.raises(rayraft.QueryAborted, match="larger than the limit"):
+            kv.scan()
+        until(lambda: trims)
+
+
 def test_large_mutable_result_is_unaffected_by_concurrent_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     with forking(Reports) as (group, reports):
         reports.add(2_000)
