@@ -30,7 +30,7 @@ from rayraft.client.durability import ARCHIVE, QUORUM, check_durability
 from rayraft.client.guarded.call import WaitingCall, WaitingResult
 from rayraft.client.guarded.cancellation import raise_postponed_cancellation
 from rayraft.client.guarded.room import room_of
-from rayraft.client.hints import cannot_set_attribute_error, not_a_container_error, reject_await
+from rayraft.client.hints import batch_command, cannot_set_attribute_error, not_a_container_error, reject_await
 from rayraft.client.idempotency import IdempotencyKey, check_not_chunked
 from rayraft.client.interception import caller_interceptor, current_interceptor, workflow_scope
 from rayraft.client.other_python import OtherPython
@@ -181,9 +181,10 @@ class Handle:
             durability: One of the levels above. ``"archive"`` requires linearizable or lease reads.
             chunked: For a sharded object, split a command whose keys are in several shards. Each shard applies its part
                 independently, so the command is not atomic. It has no effect until the object is sharded.
-            idempotency_key: Identifies one command or batch, so that it is safe to send again from any process. If the
-                group has seen the key, it returns the first outcome, or raises BadCall if that was another call. A
-                key lasts for at least an hour. Queries ignore the key. In a Ray task, use `rayraft.task_key`.
+            idempotency_key: Identifies one command, so that it is safe to send again from any process. If the group
+                has seen the key, it returns the first outcome, or raises BadCall if that was another call. In a batch,
+                the key and a position identify each command. A key lasts for at least an hour. Queries ignore the key.
+                In a Ray task, use `rayraft.task_key`.
 
         Raises:
             BadConfiguration: A value is invalid, or ``read`` conflicts with ``max_staleness_s`` or ``durability``, or
@@ -905,7 +906,7 @@ class Batch:
             check_batch_size(packet, len(call))
             return packet.add(call, timeout_s, owner)
 
-        self.__dict__[name] = add  # cached, so later lookups skip `__getattr__`
+        self.__dict__[name] = batch_command(add, name)  # cached, so later lookups skip `__getattr__`
         return add
 
     def __len__(self) -> int:

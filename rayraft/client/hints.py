@@ -8,8 +8,9 @@ import sys
 import threading
 import traceback
 import weakref
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from types import FrameType
+from typing import Any, NoReturn
 
 from rayraft.errors import BadCall
 
@@ -21,6 +22,16 @@ WAIT_FOR_MANY_HINT = (
 )
 RAY_HINT = "rayraft.get and rayraft.wait_ready replace ray.get and ray.wait"
 FUTURE_ATTRIBUTES = frozenset({"_condition", "_state", "add_done_callback", "_asyncio_future_blocking"})
+
+
+def batch_command(add: Callable[..., Any], name: str) -> Callable[..., Any]:
+    """Give the function that adds a command to a batch a ``remote`` that says what to write instead."""
+
+    def remote(*_: Any, **__: Any) -> NoReturn:
+        raise BadCall(f"a batch has no .remote: write batch.{name}(...), which returns a Result without waiting")
+
+    vars(add)["remote"] = remote
+    return add
 
 
 class UsageHintMeta(type):

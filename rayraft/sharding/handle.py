@@ -36,7 +36,7 @@ from rayraft.client.handle import (
     timeout_of,
     values_or_exceptions,
 )
-from rayraft.client.hints import reject_await
+from rayraft.client.hints import batch_command, reject_await
 from rayraft.client.idempotency import IdempotencyKey, check_not_chunked
 from rayraft.client.interception import caller_interceptor, workflow_scope
 from rayraft.client.redirect import SplittableCall
@@ -727,7 +727,7 @@ class ShardedBatch:
             self._calls.append(result)
             return result
 
-        return add
+        return batch_command(add, name)
 
     def __len__(self) -> int:
         return len(self._calls)

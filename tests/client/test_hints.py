@@ -165,3 +165,9 @@ def test_reading_a_result_raises_bad_call_if_an_exception_aborted_its_batch(
     del batch
     gc.collect()
     assert not caplog.records
+
+
+def test_batch_says_to_leave_out_remote(handle: Handle) -> None:
+    with handle.batch() as batch, pytest.raises(BadCall, match=r"write batch\.put\(\.\.\.\)"):
+        batch.put.remote("key", 1)
+    assert not len(batch)

@@ -7,6 +7,7 @@ from hashlib import blake2b
 from typing import Any
 
 from rayraft.client.handle import Handle, group_of, keyed, values_or_exceptions
+from rayraft.client.hints import batch_command
 from rayraft.client.interception import CallKey, ObjectCall, as_operation, intercepted
 from rayraft.client.results import Packet, Reply, Result
 from rayraft.client.waiting import wait
@@ -96,7 +97,7 @@ class RecordedBatch:
             self._delivered.add(sent._packet.calls[sent._position], 0.0)
             return BatchedResult(self._delivered, len(self) - 1, 0.0)
 
-        return add
+        return batch_command(add, name)
 
     def __len__(self) -> int:
         return len(self._sent)
