@@ -22,6 +22,7 @@ from rayraft.machine.code.classes import (
     unpack_class,
 )
 from rayraft.machine.code.compatibility import CompatibilityCheck, visit_objects
+from rayraft.machine.code.handover import Handover, plan_handover
 from rayraft.machine.code.layout import attributes_of
 from rayraft.machine.code.migration import (
     MIGRATE_HOOK,
@@ -34,7 +35,7 @@ from rayraft.machine.code.modules import unpack_sources
 from rayraft.machine.code.successors import StoredClasses, list_stored_classes
 from rayraft.machine.code.unsaved_items import describe_unsaved
 from rayraft.machine.code.used_classes import upgraded_argument_classes
-from rayraft.machine.code.variables import VariableKey, one_per_attribute, variables_of
+from rayraft.machine.code.variables import Variable, VariableKey, one_per_attribute, variables_of
 from rayraft.machine.disk.rows import CURRENT, RowStore
 from rayraft.machine.instance import Instance
 from rayraft.machine.pickling.fidelity.losses import LossCounts, describe_losses, not_rebuilt
@@ -57,7 +58,7 @@ from rayraft.machine.round_trips import lasting_losses, losses_in
 from rayraft.machine.sharding.moves.commands import Mover
 from rayraft.machine.sharding.rollout import Rollout, check_rollout, record_upgrade, rollout_of
 from rayraft.machine.user_code import UserCall
-from rayraft.machine.wire.requests import GLOBAL_RULES
+from rayraft.machine.wire.requests import GLOBAL_RULES, HANDOVER_RULES
 
 
 class Upgrades:
@@ -99,7 +100,8 @@ class Upgrades:
             )
         global_values = self._globals_for(loaded)
         with instance.rows.transaction(), instance.services.without_owner():
-            state = self.pickled_state(loaded.cls)
+            handover = self._plan_handover(loaded)
+            state = self._pickle(handover.to_copy, loaded.cls)
             new, *aliases = migrate(
                 instance.cls, state, loaded, instance.rows.store_open_values, is_migrated=is_migrated
             )
@@ -110,11 +112,27 @@ class Upgrades:
         instance.use_class(loaded, Upgraded(rollout.version if rollout else instance.version + 1, packed))
         instance.class_state.inherit_values(class_attributes)
         instance.global_state.adopt(global_values)
-        instance.use_migrated_object(load_object(instance.cls, dump_object(new, *aliases)) if aliases else new)
-        self._upgrade_argument_classes()
+        try:  # these traverse the state, but would find nothing in the attributes that are handed over
+            instance.use_migrated_object(load_object(instance.cls, dump_object(new, *aliases)) if aliases else new)
+            self._upgrade_argument_classes()
+        finally:
+            if handover.attributes:
+                handover.give_to(instance.obj)
+                instance.replace_object(instance.obj)
         self._mover.after_upgrade(instance.routes)
         record_upgrade(shard, instance.version, rollout)
         return instance.version
+
+    def _plan_handover(self, loaded: LoadedClass) -> Handover:
+        instance = self._instance
+        CURRENT.rows = instance.rows
+        if not (instance.is_blank or APPLY_CONTEXT.predates(HANDOVER_RULES)):
+            with suppress(Exception):  # copying everything reports the problem, or has the same result
+                variables = instance.class_state.variables() + instance.global_state.variables()
+                outside = [instance.constructor.args, instance.constructor.keywords, *map(Variable.read, variables)]
+                find_successors = self._compatibility_with(loaded).fitting_successors
+                return plan_handover(instance.obj, loaded.cls, find_successors, outside)
+        return Handover(instance.obj)
 
     def _compatibility_with(self, loaded: LoadedClass) -> CompatibilityCheck:
         instance = self._instance
@@ -160,22 +178,25 @@ class Upgrades:
 
     def pickled_state(self, new_class: type = object) -> bytes:
         """Return the object's state. Its DiskDicts refer to the rows, which this thread can then read."""
+        return self._pickle(self._instance.obj, new_class)
+
+    def _pickle(self, obj: Any, new_class: type) -> bytes:
         CURRENT.rows = self._instance.rows
         try:
-            return dumps(None) if self._instance.is_blank else dump_for_upgrade(self._instance.obj, new_class)
+            return dumps(None) if self._instance.is_blank else dump_for_upgrade(obj, new_class)
         except Exception as error:
             raise UpgradeFailed(f"the state cannot be serialized, so it cannot be migrated: {error}") from error
 
-    def prepare(self, new_class: type) -> tuple[bytes, LossCounts]:
-        """Return the `pickled_state` for a dry run, and what that pickle does not preserve."""
+    def prepare(self, loaded: LoadedClass) -> tuple[bytes, LossCounts]:
+        """Pickle what an upgrade would copy, for a dry run. Also return what that pickle does not preserve."""
         instance = self._instance
-        CURRENT.rows = instance.rows
+        to_copy = self._plan_handover(loaded).to_copy
         if not instance.is_blank:
             with suppress(Exception):  # an upgrade must remain possible, whatever the variables hold
                 self._unsaved_names = instance.unsaved_items.changed_names(instance.changed_variables().values())
-            with suppress(Exception):  # `pickled_state` finds another way, or reports it
-                return dump_with_losses(instance.obj)
-        return self.pickled_state(new_class), Counter()
+            with suppress(Exception):  # `_pickle` finds another way, or reports it
+                return dump_with_losses(to_copy)
+        return self._pickle(to_copy, loaded.cls), Counter()
 
     def pickled_timer_calls(self) -> list[tuple[str, bytes]]:
         """Return the method and the call of each pending timer whose arguments may contain objects."""
@@ -232,6 +253,8 @@ class Upgrades:
     def lost_classes(self, packed: bytes) -> list[str]:
         """Return the classes of stored objects whose modules were shipped with the old class, but not ``packed``."""
         old, new = shipped_sources(self._instance.cls), unpack_sources(unpack_class(packed).sources)
+        if old.keys() <= new.keys():  # avoids copying a large state
+            return []
         names, stored = self._instance.load_packed_class(packed).names, class_names_in_pickle(self.pickled_state())
         return sorted(".".join(name) for name in stored if name[0] in old.keys() - new.keys() and not names.get(name))
 

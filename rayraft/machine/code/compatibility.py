@@ -7,6 +7,7 @@ become incompatible. It does so only if its entry asks, because a replay has to 
 from __future__ import annotations
 
 import dataclasses
+import inspect
 import reprlib
 from collections.abc import Callable, Iterable, Sequence
 from enum import EnumMeta
@@ -83,8 +84,7 @@ class CompatibilityCheck:
 
     def recheck_state(self, state: Any, old_state: bytes, calls: Iterable[tuple[str, bytes]]) -> None:
         """Check the state and the scheduled ``calls`` again, but only where old objects might not fit their class."""
-        known = [*shipped_classes(self._old.names), *self._argument_classes]
-        if not any(map(self._is_incompatible, map(self._successor, known))):
+        if not any(map(self._is_incompatible, map(self._successor, self._known_classes()))):
             return
         if not APPLY_CONTEXT.predates(TIMER_RECHECK_RULES):
             self.check_scheduled_calls(calls)
@@ -94,6 +94,21 @@ class CompatibilityCheck:
         for table in tables:
             if any(map(self._is_incompatible, table.classes)):
                 self._check_table(table, old_classes)
+
+    def fitting_successors(self) -> dict[type, type]:
+        """Return the new class for each old one whose objects pass these checks, whatever attributes they have."""
+        successors = {}
+        for old in self._known_classes():
+            new = self._new.names.get(class_key(old))
+            if not isinstance(new, type) or self._is_incompatible(new):
+                continue
+            defaults = (inspect.getattr_static(new, name) for name in self._new_fields(new))
+            if not any(hasattr(default, "__get__") for default in defaults):  # a descriptor may fail for some objects
+                successors[old] = new
+        return successors
+
+    def _known_classes(self) -> list[type]:
+        return [*shipped_classes(self._old.names), *self._argument_classes]
 
     def _visit_state(self, tables: list[StoredTable], obj: Any) -> None:
         self._check_object("the state", obj)
@@ -180,12 +195,14 @@ class CompatibilityCheck:
             if objection := self._objection(cls):
                 raise self._refusal(f"{where} {objection}")
             self._accepted_classes[id(cls)] = cls
-        if obj is not cls and (missing := [name for name in self._new_fields(cls) if not hasattr(obj, name)]):
+        if obj is cls or not (new_fields := self._new_fields(cls)):
+            return
+        if missing := [name for name in new_fields if not hasattr(obj, name)]:
             raise self._refusal(
                 f"{where} contains a {type(obj).__name__} without the new field {', '.join(missing)}. Set it in "
                 "__setstate__ or in __rayraft_migrate__, or in a dataclass give it a plain default"
             )
-        if obj is not cls and (dropped := self._dropped_fields(cls)):
+        if dropped := self._dropped_fields(cls):
             self._check_renamed_fields(where, obj, dropped)
 
     def _check_renamed_fields(self, where: str, obj: Any, dropped: list[str]) -> None:

@@ -56,6 +56,7 @@ FENCE_RULES = 5  # a fence lasts an hour, and a token is refused if a forgotten 
 OWNERSHIP_RULES = 5  # a shard refuses a command for the keys of another, even before its first move
 CHUNK_RULES = 5  # replicas compare digests that hash large containers in chunks
 COMPARISON_RULES = 5  # `compare_and_swap` compares instances of a script's classes with methods by content
+HANDOVER_RULES = 5  # an upgrade does not copy large attributes, so their sets keep their order
 LATEST_RULES = 5
 RequestKey: TypeAlias = tuple[int, int]  # (session, number)
 

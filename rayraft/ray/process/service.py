@@ -235,9 +235,9 @@ class NodeService:
 
         def between_turns(_: Replica) -> tuple[bytes, LossCounts, RowStore, list[tuple[str, bytes]], int]:
             # On this thread, because the new modules become importable and no other thread may see them.
-            new_class = load_class(packed, machine.cls).cls if stores else machine.cls
+            loaded = machine.instance.load_packed_class(packed) if stores else machine.instance.loaded_class
             return (
-                *machine.upgrades.prepare(new_class),
+                *machine.upgrades.prepare(loaded),
                 machine.rows.scratch_copy(),
                 machine.upgrades.pickled_timer_calls(),
                 machine.version,

@@ -152,7 +152,8 @@ class Deployment:
             stored = self.machine.upgrades.stored_classes()
         packed = pack_class(self.script["Store"], find_successors(self.script["Store"], stored))
         with self.on_node():
-            self.machine.upgrades.dry_run(self.machine.upgrades.pickled_state(), packed)
+            state, losses = self.machine.upgrades.prepare(self.machine.instance.load_packed_class(packed))
+            self.machine.upgrades.dry_run(state, packed, losses=losses)
         before_commit()
         with self.on_node():
             run(self.machine, UPGRADE_COMMAND, self.machine.version, packed, True)

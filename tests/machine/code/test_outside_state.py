@@ -90,7 +90,6 @@ def test_changed_data_that_cannot_be_saved_fails_snapshots_and_upgrades(
         run(shop.machine, "place")
         with pytest.raises(StateNotPreserved, match="has changed the items of data"):
             saved(shop.machine)
-        shop.machine.upgrades.prepare(object)
     write_code(shop, PLACE, place, value, statement, "VERSION = 2\n")
     with pytest.raises(UpgradeFailed, match="has changed the items of data"):
         shop.upgrade()

@@ -112,7 +112,7 @@ def opened(cls: type = Window) -> ObjectMachine:
 
 
 def upgrade(machine: ObjectMachine, cls: type) -> None:
-    state, losses = machine.upgrades.prepare(cls)
+    state, losses = machine.upgrades.prepare(machine.instance.load_packed_class(pack_class(cls)))
     machine.upgrades.dry_run(state, pack_class(cls), losses=losses)
     run(machine, UPGRADE_COMMAND, machine.version, pack_class(cls))
 
