@@ -81,7 +81,7 @@ def plan_handover(
     cls = type(old)
     if MIGRATE_HOOK in vars(new_class) or not (_is_ordinary(cls) and _is_ordinary(new_class)):
         return Handover(old)
-    owners = object.__new__(cls), object.__new__(new_class)
+    owners: tuple[Any, Any] = object.__new__(cls), object.__new__(new_class)
     successors = {
         before: after for before, after in find_successors().items() if _can_change_class(before, after, owners)
     }

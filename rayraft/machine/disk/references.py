@@ -10,7 +10,7 @@ import logging
 import re
 import sys
 import weakref
-from collections import Counter, OrderedDict, defaultdict, deque
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterator
 from decimal import Decimal
 from enum import Enum, IntEnum
@@ -67,7 +67,7 @@ def sharing(holder: tuple[Any, ...], holders: int = 1) -> Sharing:
     return Sharing.UNKNOWN if has_opaque_part or _has_inner_view(parts, expected) else Sharing.NONE
 
 
-def _has_inner_view(parts: list[Any], references: Counter[int]) -> bool:
+def _has_inner_view(parts: list[Any], references: dict[int, int]) -> bool:
     """Return whether two parts share memory, which they would no longer do after pickling.
 
     The views within one pandas object do not count, because they are disjoint columns or a cache.
@@ -84,14 +84,15 @@ def _has_inner_view(parts: list[Any], references: Counter[int]) -> bool:
     return bool(shared)
 
 
-def _mutable_parts(holder: tuple[Any, ...]) -> tuple[list[Any], Counter[int], bool]:
+def _mutable_parts(holder: tuple[Any, ...]) -> tuple[list[Any], defaultdict[int, int], bool]:
     """Return the parts, the number of references to each from inside the value, and whether any is opaque."""
     parts: list[Any] = []
-    references = Counter[int]()
+    references: defaultdict[int, int] = defaultdict(int)
     constants = _constant_types()
     level, has_opaque_part = [holder[0]], False
     while level:
-        transparent, in_arrays = list[Any](), list[Any]()
+        transparent: list[Any] = []
+        in_arrays: list[Any] = []
         for part in level:
             cls = type(part)
             if cls in constants or (cls is tuple and constants.issuperset(map(type, part))):
@@ -157,7 +158,7 @@ def shared_parts(holders: list[Any]) -> set[int]:
         for part, count in zip(parts, counts, strict=True)
         if count - counts[-1] > expected[id(part)] and id(part) not in exempt
     ]
-    return set(_mutable_parts((referenced,))[1]) - {id(referenced)}
+    return set(_mutable_parts((referenced,))[1]) - {id(referenced)} if referenced else set()
 
 
 def changeable_parts(value: Any) -> set[int]:

@@ -11,7 +11,8 @@ import struct
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
+from functools import cache
 from importlib.machinery import ModuleSpec
 from typing import Any, NamedTuple
 
@@ -172,7 +173,10 @@ def _continuing(name: str, module: Any, kept: States) -> Iterator[None]:
 
 @contextmanager
 def _seeded_numpy(name: str, module: Any, seed_of: SeedSource, kept: States) -> Iterator[None]:
-    outer_bits, outer_state = module.get_bit_generator(), module.get_state(legacy=False)
+    outer_bits = module.get_bit_generator()
+    with suppress(AttributeError):  # only the cached value below is needed, and reading a large state is slow
+        module.get_state.__self__._bit_generator = _small_bit_generator(module)
+    outer_state = module.get_state(legacy=False)
     bits = _spare_bit_generators.pop() if _spare_bit_generators else module.MT19937(0)
     key = list(_MT19937_WORDS.unpack(seed_of(name, _MT19937_WORDS.size)))
     module.set_bit_generator(bits)
@@ -187,7 +191,12 @@ def _seeded_numpy(name: str, module: Any, seed_of: SeedSource, kept: States) -> 
             _spare_bit_generators.append(bits)
         module.set_bit_generator(outer_bits)
         if outer_state["has_gauss"]:  # a cached value, which a change of the bit generator drops
-            module.set_state(outer_state)
+            module.set_state(outer_state | outer_bits.state)
+
+
+@cache
+def _small_bit_generator(module: Any) -> Any:
+    return module.PCG64(0)
 
 
 @contextmanager

@@ -71,6 +71,17 @@ def test_atomic_command_rolls_back_a_large_variable(shop: Deployment, place: str
         assert store.take(1) == 3
 
 
+@pytest.mark.parametrize("row", ["[5] * 8", "(0, [5] * 8)"])
+def test_atomic_command_rolls_back_a_row_of_a_large_variable(shop: Deployment, row: str) -> None:
+    template = STOCK.replace("{name}", "{name}[3]" + ("[1]" if row.startswith("(") else ""))
+    write_code(shop, template, "global", f"[{row} for _ in range(2000)]")
+    with Sandbox() as sandbox:
+        store = sandbox.start(shop.script["Store"])
+        with pytest.raises(ValueError, match="sold out"):
+            store.take(9)
+        assert store.take(1) == 4
+
+
 @for_each_place
 @pytest.mark.parametrize(
     ("value", "statement"),

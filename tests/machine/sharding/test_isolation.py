@@ -467,3 +467,24 @@ def test_subclass_of_key_value_keeps_its_index_and_versions() -> None:
     with pytest.raises(BadCall, match="hash tag"):
         run(machine, "rename", ANN, FAR)
     assert (machine.digest(), ask(machine, "scan")) == (before, [(ANN, 1)])
+
+
+@dataclass
+class Line:
+    amount: int
+
+
+def test_loop_over_many_flat_records_is_reverted() -> None:
+    machine = bank(value=[each for number in range(200) for each in (Line(number), {"amount": number}, [number])])
+
+    def change(self: Any) -> None:
+        for record in [*self.rows[ANN], *self.rows[ANN]]:
+            if isinstance(record, list):
+                record.append(0)
+            else:
+                fields = record if isinstance(record, dict) else vars(record)
+                fields["total"] = fields.pop("amount", [])
+        self.rows[FAR] = 1
+
+    assert_refused(machine, change)
+    assert machine.instance.obj.rows[ANN][3:6] == [Line(1), {"amount": 1}, [1]]

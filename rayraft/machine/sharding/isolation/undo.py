@@ -78,6 +78,7 @@ class UndoLog:
         self._interceptions = interceptions
         self._object = obj
         self._images: list[tuple[Image, Origin]] = []
+        self._records = _Records()  # the latest
         self._seen = {id(obj): obj, id(MISSING): MISSING}
         for container in containers:
             self._seen[id(container)] = container
@@ -99,9 +100,26 @@ class UndoLog:
 
     def save(self, root: Value, origin: Origin = ANYWHERE) -> Value:
         """Save what is reachable from a value, and return the value."""
-        if type(root) not in SCALAR_TYPES and id(root) not in self._seen:
+        if type(root) not in SCALAR_TYPES and id(root) not in self._seen and not self._save_if_flat(root, origin):
             self._walk(root, origin)
         return root
+
+    def _save_if_flat(self, value: Any, origin: Origin) -> bool:
+        """Save a small record of scalars without a walk or an image of its own, since a loop may reach thousands."""
+        cls: type = type(value)
+        if cls is tuple:
+            return len(value) <= MAX_COPIED_ITEMS and SCALAR_TYPES.issuperset(map(type, value))
+        if origin.foreign_row is not None or not _is_record(cls):
+            return False
+        fields = value if cls is dict else value.__dict__
+        if len(fields) > MAX_COPIED_ITEMS or not SCALAR_TYPES.issuperset(map(type, fields.values())):
+            return False
+        self._seen[id(value)] = value
+        if not self._images or self._images[-1][0] is not self._records:
+            self._records = _Records()
+            self.add(self._records)
+        self._records.copies.append((fields, fields.copy()))
+        return True
 
     def _walk(self, root: Any, origin: Origin, package_class: str = "") -> None:
         """Save the nearest objects first. ``package_class`` names the class of ``root`` if a package defines it."""
@@ -196,6 +214,7 @@ class UndoLog:
     def close(self) -> None:
         """Let go of the saved values at once, although the listeners and the log refer to each other."""
         self._images.clear()
+        self._records.copies.clear()
 
 
 def _without_scalars(values: Collection[Any]) -> list[Any]:
@@ -235,6 +254,28 @@ def _layout(cls: type) -> _Layout:
 def _slots_of(cls: type) -> list[Any]:
     members = (each for base in cls.__mro__ if "__slots__" in vars(base) for each in vars(base).values())
     return [member for member in members if isinstance(member, types.MemberDescriptorType)]
+
+
+@cache
+def _is_record(cls: type) -> bool:
+    """Return whether all data of an object is in one dict, which can be read without running a method of its class."""
+    if cls is dict:
+        return True
+    is_ordinary = _layout(cls) == _Layout(None, has_fields=True) and not _slots_of(cls)
+    has_own_lookup = any("__getattribute__" in vars(base) for base in cls.__mro__[:-1])
+    return is_ordinary and bool(cls.__dictoffset__) and not has_own_lookup
+
+
+class _Records(Image):
+    """Small dicts of scalars, which may be the attributes of objects. They never belong to a foreign row."""
+
+    def __init__(self) -> None:
+        self.copies: list[tuple[dict[Any, Any], dict[Any, Any]]] = []
+
+    def restore(self) -> None:
+        for fields, old in reversed(self.copies):
+            fields.clear()
+            fields.update(old)
 
 
 class _Fields(Image):
