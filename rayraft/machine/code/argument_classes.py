@@ -29,7 +29,7 @@ from rayraft.machine.code.known_prefixes import KnownPrefixes
 from rayraft.machine.code.modules import MAIN_MODULE
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.argument_unpickler import ArgumentUnpickler
-from rayraft.machine.pickling.unpickling import ShippedClasses, load_without_prefix
+from rayraft.machine.pickling.unpickling import ShippedClasses, load_without_prefix, needs_no_class_mapping
 from rayraft.machine.wire.requests import DEFINITION_RULES
 
 _MAX_KNOWN_IDS = 10_000
@@ -124,11 +124,14 @@ class ArgumentClasses:
 
     def loads(self, data: bytes | memoryview, origin: PickleOrigin) -> Any:
         """Unpickle a call or moved rows with the group's classes. Raise BadCall for another definition of one."""
+        names = self._shipped if origin is PickleOrigin.STORED_DATA else self.call_names
+        if needs_no_class_mapping(data, names):
+            return pickle.loads(data)
         if origin is PickleOrigin.STORED_DATA:
-            return self._load_whole(data, self._shipped, origin)
-        call = load_without_prefix(data, self.call_names)
+            return self._load_whole(data, names, origin)
+        call = load_without_prefix(data, names)
         if call is None:
-            call = self._load_whole(data, self.call_names, origin)
+            call = self._load_whole(data, names, origin)
             self._known_prefixes.note_miss(data, self._load_exports)
         return call
 
@@ -136,8 +139,6 @@ class ArgumentClasses:
         return self._load_whole(data, self.call_names, PickleOrigin.QUERY)
 
     def _load_whole(self, data: bytes | memoryview, names: ShippedClasses, origin: PickleOrigin) -> Any:
-        if type(data) is bytes and pickle.STACK_GLOBAL not in data and not names:  # it refers to no class or function
-            return pickle.loads(data)
         unpickler = ArgumentUnpickler(data, names, self._known_class)
         try:
             value = unpickler.load()

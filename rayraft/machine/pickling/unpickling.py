@@ -51,6 +51,8 @@ _CLASS_ID_PATTERN = re.compile(rb"(?s)\x8c.[0-9a-f]{32}")  # cloudpickle's ID of
 _FOREIGN_CLASS = (Foreign.__module__, Foreign.__name__)
 _FOREIGN_MARKER = _FOREIGN_CLASS[0].encode()
 _CLOUDPICKLE_MODULE = "cloudpickle.cloudpickle"
+_STACK_GLOBAL = pickle.STACK_GLOBAL[0]  # searching for an integer is several times as fast as for bytes
+_PROTOCOL_5 = pickle.PROTO + b"\x05"
 _MAX_LOCAL_CLASSES = 1000
 _EMPTY_STREAM = io.BytesIO()
 # Overrides `loads_result` in workflows and steps, which are shipped by value with their own copies of user classes.
@@ -140,6 +142,13 @@ def loads(data: bytes, names: Mapping[ModuleAndName, type]) -> Any:
     return load_with_class_mapping(io.BytesIO(data), names)
 
 
+def needs_no_class_mapping(data: bytes | memoryview, names: Mapping[ModuleAndName, type]) -> bool:
+    """Return True if `pickle.loads` will do, because the pickle refers to no class or function that may be replaced."""
+    if type(data) is not bytes or _STACK_GLOBAL in data:
+        return False
+    return data.startswith(_PROTOCOL_5) or not names  # early protocols refer to them with other opcodes
+
+
 def loads_call(
     data: bytes | memoryview,
     names: Mapping[ModuleAndName, type],
@@ -150,7 +159,7 @@ def loads_call(
 
     The names of the latter are appended to ``unshipped``.
     """
-    if type(data) is bytes and pickle.STACK_GLOBAL not in data and not names:  # it refers to no class or function
+    if needs_no_class_mapping(data, names):
         return pickle.loads(data)
     if purpose is Purpose.QUERY and (known_call := load_without_prefix(data, names, unshipped)) is not None:
         return known_call
