@@ -21,6 +21,7 @@ WAITING_METHODS_KEY = "__rayraft_waiting__"
 NUM_RETURNS_KEY = "__rayraft_num_returns__"
 RAY_OPTIONS_KEY = "__rayraft_ray_options__"  # its keys hold the data, because a gateway's clients accept only booleans
 _RAY_OPTIONS = "num_returns", "max_task_retries", "retry_exceptions", "concurrency_group", "tensor_transport"
+_POSITIONAL_KINDS = frozenset({inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD})
 GUARD_SUFFIX = " (when=)"  # turns a method's name into that of the query that runs its guard
 # Sessions store this and clients search for it, so it must never change.
 NOT_READY_MESSAGE = (
@@ -72,9 +73,14 @@ class MethodGuard:
         self._has_false_parameter = RAY_TRACE_PARAMETER in {*inspect.signature(guard).parameters} - {*taken.parameters}
         parameters = [*taken.parameters.values()]
         self._takes_arguments = len(parameters) != 1 or parameters[0].kind is inspect.Parameter.VAR_POSITIONAL
+        kinds = [each.kind for each in self._signature.parameters.values()]
+        # A call with this many arguments, all positional, is already normalized.
+        self._positional_count = len(kinds) - 1 if _POSITIONAL_KINDS.issuperset(kinds) else None
 
     def normalize(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Return the same arguments for every spelling of a call. Raise TypeError if the method would."""
+        if not kwargs and len(args) == self._positional_count:  # binding costs more than most guards
+            return args, {}
         bound = self._signature.bind(None, *args, **kwargs)
         bound.apply_defaults()
         return bound.args[1:], bound.kwargs
