@@ -175,8 +175,11 @@ def marked_methods(cls: type) -> dict[str, Mark]:
     check_state_is_snapshottable(cls := unwrap_user_class(cls))
     marks: dict[str, Mark] = {}
     for name in dir(cls):
-        mark, function = _find_inherited_mark(cls, name), inspect.getattr_static(cls, name, None)
-        if mark is None or function is None:  # a subclass removes a method by setting it to None
+        mark = _find_inherited_mark(cls, name)
+        if mark is None:
+            continue
+        function = inspect.getattr_static(cls, name, None)
+        if function is None:  # a subclass removes a method by setting it to None
             continue
         if name in RESERVED_METHOD_NAMES or name.startswith("_"):
             raise BadConfiguration(_reserved_name_message(cls.__name__, name))
