@@ -66,8 +66,9 @@ class Reply(Struct, eq=False):
         The warning about forgotten keys counts as one, so that it reaches a caller who never reads its results.
         """
         data = self._encoded
-        if not data:  # already decoded, so there are no bytes left to search
-            return True
+        if not data:  # already decoded. Many packets may share it, so only a single result is examined
+            results = self.decoded or []
+            return len(results) != 1 or type(results[0]) is Raised
         if data[0] != _PICKLE_FIRST_BYTE:
             return False
         # A pickled error contains the name of its wrapper class, `Raised`. A large reply is not worth searching.

@@ -242,7 +242,7 @@ class WaitingRoom:
     def _advance(self, line: EqualCalls) -> None:
         while line.trying and (attempt := line.trying[0].attempt) is not None and attempt.done():
             self._settle(line.trying.popleft(), line)
-        if not line.trying:
+        if not line.trying and (line.refused or line.unsent):
             other_python = self._client.other_python
             for call in [*line.refused, *line.unsent]:
                 packet = pack_calls([call.encoded])
