@@ -118,7 +118,7 @@ def test_mixed_seeds_exercise_every_feature_fault_and_operation() -> None:
         *("replay tolerated", "packages put back", "planned stops"),
         *("CommitRepair: ok", "TryAgain: ok"),
     ]
-    assert_reached(expected, runs_of(MIXED), [17, 47, 54, 116, 199, 483, 501, 529, 534, 972, 1018, 1043, 1303])
+    assert_reached(expected, runs_of(MIXED), [17, 47, 54, 116, 199, 206, 483, 501, 529, 534, 972, 1018, 1043, 1303])
 
 
 @pytest.mark.long
