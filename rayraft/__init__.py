@@ -268,4 +268,4 @@ if "uwsgi" in _sys.modules:  # it reads its hooks before an application may have
 
     _uwsgi.wait_for_commands_after_requests()
 lazy.add_lazy_attributes(__name__, _MODULE_BY_NAME)
-lazy.install_ray_hooks()
+lazy.load_if_ray_is_imported()

@@ -6,43 +6,18 @@ import ast
 import os
 import pickle
 import random
-import sys
-from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
-from typing import Any
 
 import pytest
-import ray
 
 import rayraft
 from rayraft.machine.pickling.external_objects import Foreign
-from rayraft.ray.admin.cluster import Passed
 from tests.soak import Seeds
 from tests.support import ASSERT_NO_RAY, run
 
 PACKAGE = Path(rayraft.__file__).parent
 NEEDS_RAY = {"as_actor", "Cluster", "connect", "durable", "forget", "restore", "save", "start", "task_key"}
-# What a Ray task must not import in order to call an object, since every new worker would pay for it.
-SERVER_PREFIXES = (
-    "rayraft.archive.restoring",
-    "rayraft.bench",
-    "rayraft.coordination.mailbox",
-    "rayraft.machine.coordination",
-    "rayraft.machine.disk",
-    "rayraft.machine.instance",
-    "rayraft.ray.admin.membership",
-    "rayraft.ray.control",
-    "rayraft.ray.durable",
-    "rayraft.ray.node",
-    "rayraft.ray.sharding",
-    "rayraft.ray.startup",
-    "rayraft.replica.replica",
-    "rayraft.sharding.resharding",
-    "rayraft.storage.log",
-    "rayraft.workflows",
-    "rocksdict",
-)
 
 
 def test_lazy_import_table_matches_the_typed_imports_and_dunder_all() -> None:
@@ -93,79 +68,14 @@ def test_submodules_are_accessible_as_package_attributes_without_an_explicit_imp
         """)
 
 
-def test_a_task_that_uses_a_handle_imports_only_the_client() -> None:
-    group = Passed("kv", frozenset({"put"}), frozenset({"get"}), rayraft.ClientConfig())
-    program = """
-        import pickle, ray
-        pickle.loads(sys.stdin.buffer.read())
-        import rayraft.ray.by_name
-        rayraft.connect, rayraft.task_key
-        """
-    check = f"assert not (loaded := [name for name in sys.modules if name.startswith({SERVER_PREFIXES})]), loaded"
-    run(program, check, stdin=pickle.dumps(rayraft.Handle(group.access(), group)))
-
-
-@pytest.mark.cluster
-def test_the_first_calls_of_a_new_worker_import_only_the_client(start_group: Callable[..., Any]) -> None:
-    def call(passed: rayraft.Handle) -> list[str]:
-        passed.put("a", 1)
-        assert rayraft.connect(passed.name).get("a") == 1
-        return list(sys.modules)
-
-    in_new_worker = ray.remote(num_cpus=0, runtime_env={"env_vars": {"FIRST_CALLS": "1"}})(call)
-    loaded = ray.get(in_new_worker.remote(start_group(rayraft.KeyValue, "first-calls", nodes=1)))
-    assert not [name for name in loaded if name.startswith(SERVER_PREFIXES)]
-
-
 @pytest.mark.long
-def test_importing_rayraft_after_ray_installs_the_hooks_for_rays_objects() -> None:
+def test_rayraft_loads_eagerly_if_ray_is_already_imported() -> None:
     run("""
-        import ray
-        from rayraft.client import idempotency
-        from rayraft.client.references import ray_references
-        assert ray.ObjectRef in ray_references.types
-        assert idempotency.ray_session_name.__module__ == "rayraft.ray.task_keys"
-        """)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(
-    "trigger",
-    [
-        "rayraft.start",
-        "from rayraft.ray import node; node.NodeService = lambda *_: None; node.Node(None)",
-        "from rayraft.ray.admin.cluster import Cluster; Cluster('kv', {}).operator()",
-    ],
-    ids=["start", "node", "admin"],
-)
-def test_nodes_and_processes_that_operate_groups_load_everything(trigger: str) -> None:
-    check = """
+        import ray, rayraft
         assert {*rayraft.__all__} <= vars(rayraft).keys()
         actors = {"rayraft.ray.workflows.workers", "rayraft.ray.control.supervisor", "rayraft.ray.node"}
         assert actors <= sys.modules.keys()
-        """
-    run("import ray, rayraft", trigger, check)
-
-
-@pytest.mark.long
-def test_a_client_refuses_to_import_the_rest_from_a_version_that_was_installed_later(tmp_path: Path) -> None:
-    newer = tmp_path / "versions.py"
-    newer.write_text('__version__ = "99.0"')
-    run(f"""
-        import pytest, ray, rayraft
-        installed, rayraft.versions.__file__ = rayraft.versions.__file__, {str(newer)!r}
-        with pytest.raises(rayraft.WrongVersion, match="99.0 has been installed.*Restart the process"):
-            rayraft.Lock
-        rayraft.versions.__file__ = installed
-        rayraft.start
-        rayraft.versions.__file__ = {str(newer)!r}
-        import rayraft.ray.admin.group_status  # a node keeps working until it is restarted
         """)
-
-
-@pytest.mark.long
-def test_a_disk_scan_imports_neither_the_node_nor_rocksdb() -> None:
-    run("import ray, rayraft.ray.machines.disk_survey", "assert not {'rayraft.replica', 'rocksdict'} & {*sys.modules}")
 
 
 @pytest.mark.long
@@ -279,7 +189,7 @@ def test_import_temporarily_uses_the_raylets_cpu_priority_only_inside_a_ray_work
         if {is_worker}:
             os.environ["RAY_RAYLET_PID"] = str(os.getppid())
         sys.addaudithook(lambda event, args: event == "import" and args[0] == "rocksdict" and seen.append(os.nice(0)))
-        import rayraft.ray.node
+        import rayraft
         assert seen == [raylet if {is_worker} else worker], seen
         assert os.nice(0) == worker
         """)

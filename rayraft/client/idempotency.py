@@ -13,7 +13,7 @@ from rayraft.machine.hashing.content import state_content
 from rayraft.machine.hashing.digest import digest_of
 from rayraft.machine.idempotency import FINGERPRINT_BYTES, USER_KEYS
 from rayraft.machine.pickling.external_objects import foreign_identity
-from rayraft.util.lazy import install_ray_hooks
+from rayraft.util.lazy import load_if_ray_is_imported
 
 # The ID of a Ray task: its own part, no actor, and a job's number. Those of actor calls are unique across clusters.
 _TASK_ID = re.compile(r"[0-9a-f]{16}f{24}[0-9a-f]{6}00", re.IGNORECASE)
@@ -69,7 +69,7 @@ def _cluster_suffix(key: str | bytes | int | UUID) -> str:
         spellings = key if isinstance(key, str) else ""
     if _TASK_ID.search(spellings) is None:
         return ""
-    install_ray_hooks()
+    load_if_ray_is_imported()
     session = ray_session_name()
     return f" in {session}" if session else ""
 

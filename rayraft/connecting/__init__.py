@@ -95,6 +95,6 @@ def connect(
         )
     reject_on_windows(f"connecting by name ({name!r})")
     import_ray()
-    from rayraft.ray.by_name import connect_by_name
+    from rayraft.ray.sharding.cluster import connect_by_name
 
     return check_handle_class(cls, connect_by_name(name, config, timeout))

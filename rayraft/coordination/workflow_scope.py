@@ -8,16 +8,14 @@ from __future__ import annotations
 import asyncio
 import functools
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, cast
+from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 from rayraft.client.interception import current_interceptor
 from rayraft.client.waiting import WaitGenerator
+from rayraft.coordination.held import Holding, HoldingRequest
 from rayraft.errors import BadCall
 
-if TYPE_CHECKING:
-    from rayraft.coordination.held import Holding, HoldingRequest
-
-HoldingT = TypeVar("HoldingT", bound="Holding")
+HoldingT = TypeVar("HoldingT", bound=Holding)
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 

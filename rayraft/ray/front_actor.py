@@ -40,7 +40,6 @@ from rayraft.ray import private
 from rayraft.ray.client.exit_hooks import raise_if_cancelled
 from rayraft.ray.front_outages import Outages
 from rayraft.ray.front_retries import RETRY_ARGUMENT, RETRY_OPTIONS, Retries, Retry, retry_arguments
-from rayraft.util.lazy import load_everything
 
 log = logging.getLogger("rayraft")
 CONNECT_INTERVAL_SECONDS = 1.0
@@ -163,7 +162,6 @@ class _Front:
     """
 
     def __init__(self, handle: Handle, threads: int = 1) -> None:
-        load_everything()
         self._handle = handle
         self._threads = threads
         self._waiting_places = threading.Semaphore(threads - 1)  # one thread stays free for the call that wakes them

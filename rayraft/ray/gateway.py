@@ -46,7 +46,6 @@ from rayraft.ray.sharding.cluster import ShardedCluster
 from rayraft.ray.spec import explain_no_reply
 from rayraft.ray.workflows import workers
 from rayraft.ray.workflows.actors import was_restarted
-from rayraft.util.lazy import load_everything
 
 log = logging.getLogger("rayraft")
 LOOKUP_TIMEOUT_SECONDS = 20.0
@@ -186,7 +185,6 @@ class GatewayActor:
     """Runs a gateway. Ray restarts it on the same machine, so its address does not change."""
 
     def __init__(self, config: bytes) -> None:
-        load_everything()
         self._config = config
         self._error: RayraftError | None = None
         self._gateway: Gateway | None = None

@@ -20,7 +20,6 @@ from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import ArchiveSeed, NodeReport, NodeSpec
 from rayraft.replica.memory.heap import start_freezing
 from rayraft.storage.backup import BackupHeader
-from rayraft.util.lazy import load_everything
 
 Method = TypeVar("Method", bound=Callable[..., Any])
 
@@ -73,7 +72,6 @@ class Node(_RetiredMethods):
     """
 
     def __init__(self, spec: NodeSpec, runtime: Runtime | None = None, *machine: bytes) -> None:
-        load_everything()
         if is_ray_worker():
             guard_process_exits(ray.get_runtime_context().get_actor_id())
         start_freezing()

@@ -6,8 +6,9 @@ import enum
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
+from rayraft.archive.restoring import RestorePoint
 from rayraft.errors import RayraftError
 from rayraft.machine.pickling.arguments import SealedArguments
 from rayraft.raft.types import NO_NODE, Entry, NodeId
@@ -17,9 +18,6 @@ from rayraft.ray.wire import OLDEST_PROTOCOL, PROTOCOL_VERSION
 from rayraft.replica import ReplicaConfig, ReplicaStatus
 from rayraft.storage.guards.identity import Identity
 from rayraft.versions import between_versions
-
-if TYPE_CHECKING:
-    from rayraft.archive.restoring import RestorePoint
 
 NODE_EXITED = "its process has exited; Ray restarts it once its machine is up, or it moves with its disk"
 SUPERVISOR_EXITED = "its process has exited; Ray restarts it, on another machine if its own is lost"

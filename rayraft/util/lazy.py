@@ -1,12 +1,11 @@
-"""Lazy imports, which let a Ray task load only the client, and a client outside the cluster run without Ray.
+"""Lazy imports, which let a client outside the cluster run without Ray and RocksDB.
 
 Some modules install hooks when they are imported, and some processes must not import late. So:
 
-1. A process that has imported Ray loads `_RAY_HOOK_MODULES`, which are part of the client: in `import rayraft`, or if
-   Ray comes later, when it next resolves a public name or needs one of the hooks (`install_ray_hooks`).
-2. rayraft's own actors and workflow tasks begin with `load_everything`. So a node imports nothing while it applies a
-   command or after it forks, and no actor mixes two versions if rayraft is upgraded on disk. A process also loads
-   everything when it resolves a name of `_SERVER_MODULES`, or needs the admin interface or the workflow backend.
+1. A process that imported Ray before rayraft loads everything in `import rayraft`. That includes every Ray worker, so
+   a node imports nothing while it applies a command or after it forks.
+2. A process that imports Ray later loads everything when it next resolves a public name, or needs a hook that the Ray
+   side installs (`load_if_ray_is_imported`).
 3. Every module that needs no Ray is loaded before stored source replaces the built-in classes, so that none of them
    binds names from another version (`load_available`).
 4. On Windows, the modules that need Ray are never loaded, even if the application imports Ray.
@@ -27,21 +26,15 @@ from rayraft.util.per_process import PerProcess
 
 IMPORT_TIME = time.time()  # when this process first imported rayraft
 
-_SERVER_MODULES = (
+_MODULES_THAT_IMPORT_RAY = (
     "rayraft.ray.admin.cluster",
     "rayraft.ray.front_actor",
     "rayraft.ray.startup.restore",
     "rayraft.ray.startup.start",
+    "rayraft.ray.task_keys",
     "rayraft.ray.durable.decorator",
 )
-_UNNAMED_SERVER_MODULES = (  # no public name imports them
-    "rayraft.ray.process.hosting.host",  # and with it, the node
-    "rayraft.ray.workflows.workers",  # installs the workflow backend
-    "rayraft.storage.recovery",
-)
-_MODULES_THAT_IMPORT_RAY = (*_SERVER_MODULES, "rayraft.ray.task_keys")
-_RAY_HOOK_MODULES = ("rayraft.client.process.process_exit", "rayraft.ray.client.values", "rayraft.ray.task_keys")
-_has_ray_hooks = _is_fully_loaded = False
+_is_fully_loaded = False
 _ray_import_lock = PerProcess(threading.RLock)
 
 
@@ -58,10 +51,8 @@ def add_lazy_attributes(package: str, module_by_name: Mapping[str, str] | None =
                     return scope.setdefault(name, UnavailableOnWindows(name, (), {"__module__": package}))
                 import_ray()
             value = scope[name] = getattr(import_module(table[name]), name)
-            if table[name] in _SERVER_MODULES:
-                load_everything()
-            elif package == "rayraft":
-                install_ray_hooks()
+            if package == "rayraft":
+                load_if_ray_is_imported()
             return value
         if package == "rayraft" and name in CURRENT_FUNCTION_NAMES:
             return getattr(sys.modules[package], CURRENT_FUNCTION_NAMES[name])
@@ -90,39 +81,19 @@ def import_ray() -> None:
                 logging.getLogger("ray").setLevel(level)
 
 
-def _has_ray() -> bool:
-    """Until the process has imported Ray, no Ray object or connection can exist."""
-    return sys.modules.get("ray") is not None and sys.platform != "win32"
-
-
-def install_ray_hooks() -> None:
-    """Make the client handle Ray's objects and task IDs, if the process has imported Ray."""
-    global _has_ray_hooks
-    if not _has_ray_hooks and _has_ray():
-        import_module("rayraft.ray.process.priority").import_at_raylet_priority()
-        for module in _RAY_HOOK_MODULES:
-            import_module(module)
-        guard = import_module("rayraft.util.version_guard").VersionGuard(lambda: _is_fully_loaded)
-        sys.meta_path.insert(0, guard)
-        _has_ray_hooks = True
-
-
 def load_if_ray_is_imported() -> None:
-    """Call `load_everything` if the process has imported Ray."""
-    if not _is_fully_loaded and _has_ray():
+    """Call `load_everything` if the process has imported Ray. Until then, no Ray object or connection can exist."""
+    if not _is_fully_loaded and sys.modules.get("ray") is not None and sys.platform != "win32":
         load_everything()
 
 
 def load_everything() -> None:
     """Import all modules behind the public API, with Ray and RocksDB, and bind the public names."""
     global _is_fully_loaded
-    if not _is_fully_loaded:
-        import_module("ray")
-        install_ray_hooks()
+    with import_module("rayraft.ray.process.priority").raylet_priority():
         _bind_public_names(with_ray=True)
-        for module in _UNNAMED_SERVER_MODULES:
-            import_module(module)
-        _is_fully_loaded = True
+        import_module("rayraft.ray.workflows.workers")  # installs the workflow backend
+    _is_fully_loaded = True
 
 
 def load_available() -> None:

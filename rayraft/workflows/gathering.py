@@ -17,7 +17,7 @@ from rayraft.client.references import ray_references
 from rayraft.client.results import Packet, Result, unlogged
 from rayraft.client.started import on_interrupt_of
 from rayraft.errors import BadCall, BadConfiguration, CommandTimeout
-from rayraft.util.lazy import install_ray_hooks
+from rayraft.util.lazy import load_if_ray_is_imported
 from rayraft.util.parameters import NOT_NEGATIVE, Duration, normalize_arguments
 from rayraft.workflows.effects.batches import BatchedResult
 from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, Branch
@@ -44,7 +44,7 @@ def get(results: Any, *, timeout: Duration | None = None) -> Any:
     seconds in total, raise a CommandTimeout that is also Ray's GetTimeoutError, while the calls continue. Without a
     timeout, that of each call's handle applies.
     """
-    install_ray_hooks()
+    load_if_ray_is_imported()
     if _is_result(results):
         return get([results], timeout=timeout)[0]
     limit = _check_limit(timeout)

@@ -244,7 +244,7 @@ TASK_ID = "02668a65bda616c1ffffffffffffffffffffffff01000000"
     ],
 )
 def test_only_a_key_with_a_task_id_is_new_in_the_next_ray_cluster(ledger, monkeypatch, key, runs):
-    monkeypatch.setattr(client_side, "install_ray_hooks", lambda: None)
+    monkeypatch.setattr(client_side, "load_if_ray_is_imported", lambda: None)
     for session in "today", "today", "tomorrow", "tomorrow":
         monkeypatch.setattr(client_side, "ray_session_name", session.__str__)
         once(ledger, key).pad(1)

@@ -14,7 +14,7 @@ from rayraft.errors import BadCall
 from rayraft.machine.pickling.by_value import FUNCTOOLS_REDUCERS
 from rayraft.machine.pickling.external_objects import ForeignClass, foreign_reducer
 from rayraft.machine.sealed import Sealed
-from rayraft.util.lazy import install_ray_hooks
+from rayraft.util.lazy import load_if_ray_is_imported
 from rayraft.util.plain_trees import PLAIN_TYPES as PLAIN_TYPES
 
 PICKLE_PROTOCOL = 5
@@ -92,7 +92,7 @@ class _Reducers(ChainMap[type, Any]):
 
     def __missing__(self, kind: type) -> Any:
         if str(getattr(kind, "__module__", "")).partition(".")[0] == "ray":
-            install_ray_hooks()
+            load_if_ray_is_imported()
             return self.maps[0][kind]
         raise KeyError(kind)
 

@@ -13,7 +13,7 @@ import cloudpickle
 
 from rayraft.errors import Unreadable
 from rayraft.formats.stored_names import pickled_under_stored_name
-from rayraft.util.lazy import install_ray_hooks
+from rayraft.util.lazy import load_if_ray_is_imported
 
 
 class ForeignClass(NamedTuple):
@@ -68,7 +68,7 @@ class Foreign:
         return getattr(self.open(), name)
 
     def _class(self) -> ForeignClass:
-        install_ray_hooks()
+        load_if_ray_is_imported()
         return _foreign_classes.get(self.kind) or ForeignClass(f"a {self.kind}", "a name or ID to look it up by", bytes)
 
     def open(self) -> Any:

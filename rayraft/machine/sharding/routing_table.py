@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from itertools import islice
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 
@@ -16,12 +16,6 @@ from rayraft.machine.sharding.moves.state import ABORTED, MOVED, TARGET_PHASES
 from rayraft.machine.sharding.routes import HASH_SLOT_COUNT, initial_shard_for_slot
 
 SLOT_IN_TRANSIT = -1  # the owner of a slot that is in transit between shards
-ROUTING_TABLE: Final = "__rayraft_table__"  # as a command, replaces the routing table; as a query, returns it
-# As a command, sets or releases a hold (`rayraft.sharding.broadcast_fence`); as a query, counts the holds.
-HOLD_TABLE: Final = "__rayraft_hold__"
-# Queries to all shards run only between moves, so a pause follows each. It is a share of a quick move's duration, and
-# nearly all of a slow one's: calls have piled up behind its work, or need slow round trips of their own.
-MIN_PAUSE_SHARE, QUICK_MOVE_SECONDS = 0.25, 0.1
 
 
 class Move(msgspec.Struct, frozen=True, array_like=True):
@@ -175,8 +169,3 @@ def encode_table(table: Table) -> bytes:
 
 def decode_table(data: bytes) -> Table:
     return msgspec.msgpack.decode(zlib.decompress(data), type=Table)
-
-
-def decode_stored_table(data: bytes, groups: int) -> Table:
-    """Decode the routing table stored by the first shard. ``groups`` is the initial number of shards."""
-    return decode_table(data) if data else Table.first(groups)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
-from math import fsum
+from statistics import fmean
 from typing import Final
 
 import msgspec
@@ -51,7 +51,7 @@ def average_spans(steps: Sequence[LeaderSteps]) -> LeaderSteps:
 
 
 def _mean(name: str, steps: Sequence[LeaderSteps] | Sequence[FollowerSteps]) -> float:
-    return fsum(getattr(one, name) for one in steps) / len(steps)
+    return fmean(getattr(one, name) for one in steps)
 
 
 def prepend_spans(steps: LeaderSteps, answer: bytes) -> bytes:

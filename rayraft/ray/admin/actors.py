@@ -1,4 +1,4 @@
-"""Creates node actors and calls several of them concurrently. Only creating one imports the code of a node."""
+"""Creates node actors and calls several of them concurrently."""
 
 from __future__ import annotations
 
@@ -19,9 +19,13 @@ from rayraft.raft.types import NO_NODE, NodeId
 from rayraft.ray.admin.deadlines import FOREVER, independent_deadline, poll, seconds_left
 from rayraft.ray.client.connection import inherit_connection, run_until_deadline
 from rayraft.ray.discovery.names import NAMESPACE, NodeKey, actor_name, host_name
+from rayraft.ray.machines.disk_survey import directory_of
 from rayraft.ray.machines.placement import Place
+from rayraft.ray.node import node_actor_class
 from rayraft.ray.process.hosting.departures import forget_departures, record_departure
 from rayraft.ray.process.hosting.handle import HostedNode
+from rayraft.ray.process.hosting.host import Host
+from rayraft.ray.process.service import concurrency_groups
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.wire import OLDEST_PROTOCOL, PROTOCOL_VERSION, split
 
@@ -78,8 +82,6 @@ def spec_from_template(template: NodeSpec, node: NodeId, home: Place) -> NodeSpe
 
     1. A spec pins its group's cluster ID, so its actor never opens another group's disk or becomes another group.
     """
-    from rayraft.ray.machines.disk_survey import directory_of
-
     assert template.cluster_id, "1: a spec pins the cluster ID"
     config = replace(template.config, raft=replace(template.config.raft, node_id=node))
     directory = directory_of(template.data_dir, home, node)
@@ -97,9 +99,6 @@ def with_current_protocol(spec: NodeSpec) -> NodeSpec:
 @cache
 def _actor_class(links: bool) -> Any:
     """Return the Ray actor class, cached because Ray exports each new class to the whole cluster."""
-    from rayraft.ray.node import node_actor_class
-    from rayraft.ray.process.service import concurrency_groups
-
     return ray.remote(num_cpus=0, concurrency_groups=concurrency_groups(links))(node_actor_class())
 
 
@@ -156,8 +155,6 @@ def actor_running_node(node: Any) -> Any:
 @cache
 def _host_class() -> Any:
     # Without links, the pending watch and presence calls of 64 nodes exceed the default concurrency limit.
-    from rayraft.ray.process.hosting.host import Host
-
     return ray.remote(num_cpus=0, max_concurrency=10_000)(Host)
 
 

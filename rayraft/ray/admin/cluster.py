@@ -1,7 +1,4 @@
-"""Find, reconfigure and shut down groups. `Cluster` is the admin interface to one group.
-
-Every handle refers to this module, so each admin operation imports its own code. A caller loads only the client.
-"""
+"""Find, reconfigure and shut down groups. `Cluster` is the admin interface to one group."""
 
 from __future__ import annotations
 
@@ -18,6 +15,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import ray
 
+from rayraft.archive.restoring import format_time
 from rayraft.archive.upload.source import ArchiveStatus
 from rayraft.client.client import Client
 from rayraft.client.config import ClientConfig
@@ -39,7 +37,9 @@ from rayraft.errors import (
 from rayraft.machine.pickling.arguments import SealedArguments
 from rayraft.machine.user_class import unwrap_user_class
 from rayraft.raft.types import Configuration, NodeId
+from rayraft.ray.admin import archive, membership, poison_commands, scale_and_restart, upgrades
 from rayraft.ray.admin.actors import gather, result_of, terminate_actor
+from rayraft.ray.admin.backup import take_backup
 from rayraft.ray.admin.deadlines import (
     DEFAULT_SHUTDOWN_TIMEOUT,
     FOREVER,
@@ -50,12 +50,17 @@ from rayraft.ray.admin.deadlines import (
     poll,
     seconds_left,
 )
+from rayraft.ray.admin.environments import NewEnvironment
 from rayraft.ray.admin.group import GroupActors, new_client, newest_class_report
-from rayraft.ray.admin.notices import Progress, ignore_progress
+from rayraft.ray.admin.leader_requests import send_admin_request
+from rayraft.ray.admin.locations import record_members
+from rayraft.ray.admin.scale_and_restart import Progress, ignore_progress
+from rayraft.ray.admin.stop_snapshots import StopSnapshots
 from rayraft.ray.client import values
 from rayraft.ray.client.redirect import follow_object
 from rayraft.ray.client.sharing import close_shared_clients, shared_client_provider
 from rayraft.ray.context import check_not_forked, ray_is_up, ray_session
+from rayraft.ray.control.policy import Rules, Supervision
 from rayraft.ray.discovery.binding import Binding, running_name
 from rayraft.ray.discovery.names import (
     NAMESPACE,
@@ -76,16 +81,15 @@ from rayraft.ray.machines.placement import Place
 from rayraft.ray.private import is_ray_client
 from rayraft.ray.session import connect_to_ray, remember_parent_ray_address
 from rayraft.ray.spec import NodeReport
-from rayraft.util.lazy import load_everything
+from rayraft.replica.administration import PreferLeaders
+from rayraft.storage.backup import BackupHeader
+from rayraft.util.lazy import load_if_ray_is_imported
 from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
 from rayraft.versions import stored_with
 
 if TYPE_CHECKING:
-    from rayraft.ray.admin.environments import NewEnvironment
-    from rayraft.ray.control.policy import Rules, Supervision
     from rayraft.ray.sharding.object_cluster import ObjectCluster
     from rayraft.ray.typed import ClassOf
-    from rayraft.storage.backup import BackupHeader
 
 log = logging.getLogger("rayraft")
 SHUTDOWN_CATCH_UP_SECONDS = 5.0  # time for lagging nodes to catch up before shutdown
@@ -119,8 +123,6 @@ class Found:
     is_from_backup: bool = False  # its origin is then `Origin.NEW`
 
     def __str__(self) -> str:
-        from rayraft.archive.restoring import format_time
-
         machines = set(self.places.values())
         where = ", ".join(f"node {node} on {place}" for node, place in sorted(self.places.items()))
         if len(machines) == 1 < len(self.places):
@@ -170,7 +172,7 @@ class Cluster(GroupActors):
 
     def _whole_object(self) -> ObjectCluster:
         """Return the interface to all shards."""
-        load_everything()
+        load_if_ray_is_imported()
         return Cluster._object_cluster_class(self)
 
     def passed(self, config: ClientConfig) -> Passed:
@@ -206,8 +208,6 @@ class Cluster(GroupActors):
         Raises BadConfiguration if ``path`` is a directory, NoQuorum, DiskFull or DiskFailed if the file cannot be
         written, or ArchiveUnavailable if it cannot be uploaded. No partial file is left behind.
         """
-        from rayraft.ray.admin.backup import take_backup
-
         return take_backup(self, path, timeout=to_seconds(timeout))
 
     @normalize_arguments
@@ -218,8 +218,6 @@ class Cluster(GroupActors):
         Raises ArchiveUnavailable after ``timeout`` seconds, ArchiveFenced, NoQuorum, or BadConfiguration if the group
         has no archive.
         """
-        from rayraft.ray.admin import archive
-
         archive.flush_archive(self)
 
     def archive_status(self) -> ArchiveStatus | None:
@@ -227,8 +225,6 @@ class Cluster(GroupActors):
 
         Raises NoQuorum if no node responds within 30 seconds.
         """
-        from rayraft.ray.admin import archive
-
         return archive.archive_status(self)
 
     # --- membership and leadership ------------------------------------------------------------------------------------
@@ -257,8 +253,6 @@ class Cluster(GroupActors):
         Raises NotEnoughMachines, MembershipRefused, NoQuorum, or a StorageError for the directory. Node IDs are never
         reused, and neither is the directory of a failed attempt.
         """
-        from rayraft.ray.admin import membership
-
         return membership.add_member(self, membership.NewNode(directory, machine), witness=witness, learner=learner)
 
     @normalize_arguments
@@ -270,8 +264,6 @@ class Cluster(GroupActors):
         Its directory is kept but cannot be reused. Raises NoQuorum, or MembershipRefused, for example if too few of the
         other nodes respond, or if the remaining voters would need a draining machine for their majority.
         """
-        from rayraft.ray.admin import membership
-
         membership.require_majority_after_drains(self, lambda before: {*before} - {node})
         membership.remove_member(self, node)
 
@@ -292,8 +284,6 @@ class Cluster(GroupActors):
         replacement is interrupted, call this again, or let the supervisor finish it after a minute. Raises the same
         errors as `add_node`.
         """
-        from rayraft.ray.admin import membership
-
         return membership.replace(self, membership.NewNode(directory, machine, replaces=node, operator_requested=True))
 
     @normalize_arguments
@@ -310,8 +300,6 @@ class Cluster(GroupActors):
 
         Raises MembershipRefused or NoQuorum.
         """
-        from rayraft.ray.admin import membership
-
         membership.require_majority_after_drains(self, lambda _: voters)
         membership.set_members(self, voters, learners)
 
@@ -320,8 +308,6 @@ class Cluster(GroupActors):
     @not_in_workflows
     def transfer_leadership(self, to: NodeId, *, timeout: Duration = 30.0) -> None:
         """Transfer leadership to node ``to`` once it has caught up. Raises MembershipRefused or NoQuorum."""
-        from rayraft.ray.admin import membership
-
         membership.transfer_leadership(self, to)
 
     @normalize_arguments
@@ -329,9 +315,6 @@ class Cluster(GroupActors):
     @not_in_workflows
     def prefer_leader(self, *nodes: NodeId, timeout: Duration = 30.0) -> None:
         """Keep leadership on the first healthy node in ``nodes``. With no arguments, clear the preference."""
-        from rayraft.ray.admin.leader_requests import send_admin_request
-        from rayraft.replica.administration import PreferLeaders
-
         send_admin_request(self, PreferLeaders(list(nodes)))
 
     # --- upgrades, repair and scaling ---------------------------------------------------------------------------------
@@ -360,8 +343,6 @@ class Cluster(GroupActors):
         is in progress, or a node is unreachable and ``ignore_unreachable`` is False. After a CommandTimeout, the
         upgrade may still take effect.
         """
-        from rayraft.ray.admin import poison_commands, upgrades
-
         self.refresh()
         cls, is_stuck = unwrap_user_class(machine), poison_commands.is_stuck(self.quick_reports())
         if is_shard(self.name) or self._shard_count > 1:
@@ -396,8 +377,6 @@ class Cluster(GroupActors):
 
         Raises NoQuorum, or RayraftError if the group is not stuck or has applied the command in the meantime.
         """
-        from rayraft.ray.admin import poison_commands
-
         stuck = poison_commands.skip_command(
             self,
             ignore_unreachable=ignore_unreachable,
@@ -415,8 +394,6 @@ class Cluster(GroupActors):
         Use this after repairing a library or a machine. Raises NoQuorum, or RayraftError if the group is not stuck or
         has skipped the command in the meantime.
         """
-        from rayraft.ray.admin import poison_commands
-
         return poison_commands.retry_command(self, timeout=to_seconds(timeout)).command
 
     @normalize_arguments
@@ -440,8 +417,6 @@ class Cluster(GroupActors):
         Raises BadConfiguration, NoQuorum, NotEnoughMachines, or MembershipRefused if a majority of the new voters would
         be unreachable, or if scaling down would leave no majority outside the draining machines.
         """
-        from rayraft.ray.admin import scale_and_restart
-
         self.refresh()
         return scale_and_restart.scale(self, nodes, on_progress)
 
@@ -477,9 +452,6 @@ class Cluster(GroupActors):
         With ``runtime_env``, the group moves to the calling job's runtime environment, updated with these fields.
         Raises BadConfiguration if a node cannot run in it.
         """
-        from rayraft.ray.admin import scale_and_restart, upgrades
-        from rayraft.ray.admin.environments import NewEnvironment
-
         self.refresh()
         environment = None if runtime_env is None else NewEnvironment(runtime_env)
         scale_and_restart.restart_nodes(self, allow_downtime, on_progress, set(), environment)
@@ -487,9 +459,7 @@ class Cluster(GroupActors):
         upgrades.upgrade_built_in_class([self], lambda cls: self.upgrade(cls, timeout=seconds_left()))
 
     def _restart_supervisor(self, environment: NewEnvironment | None) -> None:
-        from rayraft.ray.admin import scale_and_restart
-
-        load_everything()
+        load_if_ray_is_imported()
         scale_and_restart.restart_supervisor(self, environment, Cluster._replace_supervisor)
 
     @normalize_arguments
@@ -523,8 +493,6 @@ class Cluster(GroupActors):
 
     def _release_archive(self, timeout_s: float) -> RayraftError | None:
         """Return the reason if the archive could not be completed."""
-        from rayraft.ray.admin import archive
-
         try:
             with deadline(timeout_s):
                 if has_archive := self._find_archive().exists:
@@ -578,9 +546,6 @@ class Cluster(GroupActors):
 
     def _stop_nodes(self, timeout_s: float, snapshot_s: float | None) -> tuple[bool, RayraftError | None]:
         """Let the nodes catch up and close their disks. Return the same as `_terminate`."""
-        from rayraft.ray.admin.locations import record_members
-        from rayraft.ray.admin.stop_snapshots import StopSnapshots
-
         try:
             self._handles = self._find_nodes()
         except WrongGroup:

@@ -1,19 +1,12 @@
-"""One-line notices for users of scripts and notebooks, from `rayraft.start` and from long operations."""
+"""One-line notices that `rayraft.start` prints for users of scripts and notebooks."""
 
 from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Callable
-from typing import TypeAlias
 
 log = logging.getLogger("rayraft")
 _warned_subjects: set[str] = set()
-Progress: TypeAlias = Callable[[str], None]
-
-
-def ignore_progress(_: str) -> None:
-    """Discard a progress message."""
 
 
 def announce(text: str) -> None:

@@ -6,7 +6,7 @@ import logging
 import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import closing, contextmanager, suppress
-from typing import Any
+from typing import Any, TypeAlias
 
 import ray
 from ray.exceptions import ActorDiedError
@@ -36,7 +36,6 @@ from rayraft.ray.admin.environments import (
 from rayraft.ray.admin.group import MAX_CAUGHT_UP_LAG, GroupActors
 from rayraft.ray.admin.leader_requests import send_admin_request
 from rayraft.ray.admin.locations import known_locations
-from rayraft.ray.admin.notices import Progress
 from rayraft.ray.admin.stop_snapshots import StopSnapshots
 from rayraft.ray.control.policy import Rules, Supervision
 from rayraft.ray.discovery.names import find_nodes, list_groups, shard_number_of
@@ -56,6 +55,11 @@ SNAPSHOT_TIME_SHARE = 0.1  # of the remaining time, so that slow snapshots do no
 RESTART_RECOVERY_TIMEOUT_SECONDS = 20.0
 RESTORE_PREFERRED_LEADERS_SECONDS = 60.0  # timeout for finding the leader and restoring the preferred leaders
 SHARES_MACHINE = "shares its machine with another voter"
+Progress: TypeAlias = Callable[[str], None]
+
+
+def ignore_progress(_: str) -> None:
+    """Discard a progress message."""
 
 
 def _healthy_replicas(reports: Reports) -> dict[NodeId, ReplicaStatus]:

@@ -27,6 +27,7 @@ from rayraft.client.process.process_exit import ExitStage, call_at_exit, run_wit
 from rayraft.client.process.unawaited import Work
 from rayraft.client.started import withdraw_abandoned_calls
 from rayraft.client.waiting import run_in_thread
+from rayraft.coordination.mailbox import release_all_holdings, release_holdings_at_exit
 from rayraft.ray import private
 from rayraft.ray.client.connection import RayClientConnection, connection_of, current_connection
 from rayraft.ray.context import record_ray_shutdown
@@ -111,8 +112,6 @@ def install_drain_hooks() -> None:
         private.call_around_tasks(_at_task_start, _at_task_end)
         install_cancellation_check()
         return
-    from rayraft.coordination.mailbox import release_holdings_at_exit  # a worker need not import the coordinator
-
     if private.is_ray_client():
         release_holdings_at_exit()
     call_at_exit(ExitStage.LEAVE_RAY, _leave_ray)
@@ -127,7 +126,6 @@ def _wrap_to_drain_commands(shutdown: Callable[..., None]) -> Callable[..., None
 
     Disconnecting from Ray by other means loses nothing as long as links are up, because links outlive Ray.
     """
-    from rayraft.coordination.mailbox import release_all_holdings
 
     @functools.wraps(shutdown)
     def wait_and_shut_down(*args: Any, **kwargs: Any) -> None:

@@ -46,7 +46,6 @@ from rayraft.ray.machines.scheduling import is_misplaced, staying_actors, superv
 from rayraft.ray.sharding.balancer import Balancer
 from rayraft.ray.workflows.workers import WorkflowActorReconciler
 from rayraft.sharding.layout import ShardLayout
-from rayraft.util.lazy import load_everything
 
 POLL_SECONDS = 2.0  # between passes
 # While the hosts report full health: the check interval, and the longest time without a full pass.
@@ -225,7 +224,6 @@ class Supervisor:
 
     def __init__(self, name: str, rules: Rules) -> None:
         """``name`` is the object's name, followed by ``#`` if it was started with ``shards``."""
-        load_everything()
         self._layout, self._rules = ShardLayout.of_first_shard(name), rules
         self._supervised: dict[str, GroupSupervisor] = {}
         self._listing, self._binding = GroupListCache(), Binding(name)

@@ -17,11 +17,11 @@ from ray.exceptions import AsyncioActorExit, RayTaskError
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
 from rayraft.errors import BadConfiguration, NoQuorum, NoSuchGroup
 from rayraft.ray import private
-from rayraft.ray.by_name import connect_by_name
 from rayraft.ray.durable.connection import Outage
 from rayraft.ray.durable.declaration import Declaration
 from rayraft.ray.durable.layout import Owner
 from rayraft.ray.durable.store import ActorStore
+from rayraft.ray.sharding.cluster import connect_by_name
 from rayraft.ray.task_keys import ray_session_name
 
 # A job without a namespace gets a random UUID. Ray recognizes such a namespace in the same way.

@@ -24,7 +24,6 @@ from rayraft.ray.durable.stager import Stager
 from rayraft.ray.durable.turns import Turns
 from rayraft.ray.durable.user_lock import UserLock, locks_of
 from rayraft.ray.durable.values import Codec
-from rayraft.util.lazy import load_everything
 
 log = logging.getLogger("rayraft")
 SLOW_SAVE_SECONDS = 0.1
@@ -54,7 +53,6 @@ class Keeper:
         codec: Codec,
         is_actor: bool,
     ) -> None:
-        load_everything()
         self.is_actor = is_actor  # as opposed to a Serve replica
         self.actor = actor
         self._attributes = attributes

@@ -26,16 +26,12 @@ from rayraft.ray.machines.draining import draining_ray_nodes
 from rayraft.ray.machines.placement import MACHINE_NAME_PLACEHOLDER, Machine, Place, machines_of
 from rayraft.ray.machines.storage_checks import DirectoryUser, Ground, check_storage, ray_cluster_using_directory
 from rayraft.ray.process.directory_lease import holding_leases
+from rayraft.ray.startup.initial_class import INITIAL_CLASS_FILE
 from rayraft.storage.files import make_directory, sync_directory, write_file
 from rayraft.storage.guards.directory_lease import read_lease
-from rayraft.storage.guards.identity import (
-    IDENTITY_FILE,
-    INITIAL_CLASS_FILE,
-    Identity,
-    read_identity,
-    record_node_removed,
-)
+from rayraft.storage.guards.identity import IDENTITY_FILE, Identity, read_identity, record_node_removed
 from rayraft.storage.guards.provenance import record_previous_holder
+from rayraft.storage.recovery import read_survivor
 from rayraft.versions import between_versions
 
 _NODE_DIRECTORY_PATTERN = re.compile(r"node-[1-9][0-9]*")
@@ -395,8 +391,6 @@ def _retire(directory: str, node: NodeId, cluster_id: str) -> None:
 
 def _read_membership(directory: str) -> tuple[tuple[int, int], Configuration] | None:
     """Return the term and index at which a stopped node's log ends, and its configuration. None if it is damaged."""
-    from rayraft.storage.recovery import read_survivor  # a scan does not need RocksDB
-
     record_previous_holder(directory, has_exited)
     with holding_leases([directory]), contextlib.suppress(DamagedLog):
         disk = read_survivor(Path(directory))

@@ -22,6 +22,7 @@ from rayraft.ray.process.backup_source import BACKUP_DIRECTORY
 from rayraft.ray.process.directory_lease import holding_leases
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.startup.initial_class import (
+    INITIAL_CLASS_FILE,
     NodeMachine,
     describe_class,
     founding_machine,
@@ -31,7 +32,6 @@ from rayraft.ray.startup.initial_class import (
     store_initial_class,
 )
 from rayraft.storage.guards.identity import (
-    INITIAL_CLASS_FILE,
     Identity,
     check_identity,
     create_identity,

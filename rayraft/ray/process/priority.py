@@ -12,10 +12,8 @@ import os
 import platform
 import struct
 import sys
-from collections.abc import Iterator, Sequence
-from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from collections.abc import Iterator
 from pathlib import Path
-from types import ModuleType
 from typing import Final
 
 from rayraft.util.procfs import read_stat
@@ -80,40 +78,13 @@ def set_niceness(niceness: int) -> bool:
     return True
 
 
-def import_at_raylet_priority() -> None:
-    """In a Ray worker, make every import of a rayraft module run at the priority of its raylet, if permitted.
+@contextlib.contextmanager
+def raylet_priority() -> Iterator[None]:
+    """In a Ray worker, run the block at the priority of its raylet, if permitted.
 
     A worker imports Ray at that priority, and then drops to a niceness of 15, where it gets 3% of a busy core. A node
     can set its own priority only after the imports, which would thus delay a restart by half a minute.
     """
-    with _raylet_priority() as is_raised:
-        if not is_raised or PathFinder not in sys.meta_path:
-            return
-        sys.meta_path.insert(sys.meta_path.index(PathFinder), _PriorityFinder())
-        if (ray := sys.modules["ray"]).is_initialized():
-            # This changes nothing, but makes Ray import its serializers now instead of for the task's arguments.
-            ray.util.deregister_serializer(type("Unused", (), {}))
-
-
-class _PriorityFinder:
-    """Finds rayraft's modules as Python does, and gives them a `_PriorityLoader`."""
-
-    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        spec = PathFinder.find_spec(name, path, target) if name.startswith("rayraft.") else None
-        if spec is not None and type(spec.loader) is SourceFileLoader:
-            spec.loader = _PriorityLoader(name, spec.loader.path)
-        return spec
-
-
-class _PriorityLoader(SourceFileLoader):
-    def exec_module(self, module: ModuleType) -> None:
-        with _raylet_priority():
-            super().exec_module(module)
-
-
-@contextlib.contextmanager
-def _raylet_priority() -> Iterator[bool]:
-    """Run the block at the priority of this worker's raylet, if that is higher and permitted. Yield whether it is."""
     own = None
     with contextlib.suppress(KeyError, ValueError, OSError):
         raylet = os.getpriority(os.PRIO_PROCESS, int(os.environ["RAY_RAYLET_PID"]))
@@ -121,7 +92,10 @@ def _raylet_priority() -> Iterator[bool]:
             os.setpriority(os.PRIO_PROCESS, 0, raylet)
             own = niceness
     try:
-        yield own is not None
+        yield
+        if own is not None and (ray := sys.modules["ray"]).is_initialized():
+            # This changes nothing, but makes Ray import its serializers now instead of for the task's arguments.
+            ray.util.deregister_serializer(type("Unused", (), {}))
     finally:
         if own is not None:
             os.setpriority(os.PRIO_PROCESS, 0, own)

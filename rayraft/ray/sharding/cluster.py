@@ -19,15 +19,15 @@ from rayraft.coordination.workflow_scope import not_in_workflows
 from rayraft.errors import ArchiveUnavailable, BadConfiguration, NoQuorum, NoSuchGroup, RayraftError
 from rayraft.machine.api.decorators import marked_methods, method_route
 from rayraft.machine.calls import encode_call
-from rayraft.machine.sharding.commands import MANIFEST
+from rayraft.machine.sharding.commands import MANIFEST, ROUTING_TABLE
 from rayraft.machine.sharding.manifest import ObjectManifest, Phase, decode_manifest
 from rayraft.machine.sharding.routes import MAX_SHARDS, Route
-from rayraft.machine.sharding.routing_table import ROUTING_TABLE, Table, decode_stored_table
+from rayraft.machine.sharding.routing_table import Table
 from rayraft.machine.user_class import unwrap_user_class
 from rayraft.raft.types import NodeId
 from rayraft.ray.admin.actors import gather, map_concurrently
 from rayraft.ray.admin.backup import take_backup
-from rayraft.ray.admin.cluster import Cluster, Found, Passed, bound_cluster, stop_supervisor
+from rayraft.ray.admin.cluster import Cluster, Found, Passed, bound_cluster, connect, stop_supervisor
 from rayraft.ray.admin.deadlines import (
     DEFAULT_SHUTDOWN_TIMEOUT,
     deadline,
@@ -38,8 +38,7 @@ from rayraft.ray.admin.deadlines import (
 from rayraft.ray.admin.environments import NewEnvironment
 from rayraft.ray.admin.group import GroupActors, new_client, newest_class_report, serving_leader
 from rayraft.ray.admin.membership import DISK_SURVEY_TIMEOUT_SECONDS
-from rayraft.ray.admin.notices import Progress, ignore_progress
-from rayraft.ray.admin.scale_and_restart import restart_nodes
+from rayraft.ray.admin.scale_and_restart import Progress, ignore_progress, restart_nodes
 from rayraft.ray.admin.status_display import StatusDict
 from rayraft.ray.admin.upgrades import upgrade_built_in_class
 from rayraft.ray.client.connection import run_with_timeout
@@ -65,12 +64,13 @@ from rayraft.ray.machines.placement import (
 )
 from rayraft.ray.machines.survey_tasks import survey
 from rayraft.ray.reports import Reports, node_locations, received_reports, reshard_request, running_replicas
+from rayraft.ray.session import is_connected
 from rayraft.ray.sharding.backups import replacing_backup
 from rayraft.ray.sharding.requests import ReshardClient, UpdateCallback
 from rayraft.ray.sharding.upgrading import upgrade_shards
 from rayraft.ray.spec import NodeReport, NodeSpec
 from rayraft.sharding.handle import ShardedHandle, ShardedObject
-from rayraft.sharding.resharding import ProgressCallback
+from rayraft.sharding.resharding import ProgressCallback, decode_stored_table
 from rayraft.sharding.router import refresh_routers
 from rayraft.sharding.startup import check_complete
 from rayraft.storage.backup import BackupHeader
@@ -191,6 +191,24 @@ def _query_first_shard(first: GroupActors, method: str, timeout_s: float) -> Any
         return client.query(encode_call(method, (), {}), timeout_s).result()
     finally:
         client.end_session_and_close()
+
+
+def connect_by_name(name: str, config: ClientConfig | None, timeout_s: float) -> Handle:
+    """Return a handle to an object of this Ray cluster, sharded or not."""
+    return run_with_timeout(lambda: _connect_by_name(name, config, timeout_s), timeout_s)
+
+
+def _connect_by_name(name: str, config: ClientConfig | None, timeout_s: float) -> Handle:
+    try:
+        handle = connect(name, timeout=timeout_s, config=config)
+    except NoSuchGroup:
+        if not is_connected() or not shard_numbers_in(list_groups(), name):
+            raise
+    else:
+        if is_shard(name) or cast("Cluster", group_of(handle))._shard_count == 1:
+            return handle
+        handle.close()
+    return connect_sharded(name, config or ClientConfig(), timeout_s)
 
 
 def connect_sharded(name: str, config: ClientConfig, timeout_s: float, binding: Binding | None = None) -> ShardedHandle:

@@ -36,9 +36,10 @@ from rayraft.machine.instance import describe_constructor_error
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.pickling.unpickling import ShippedClasses
 from rayraft.storage.files import sync_directory, write_file
-from rayraft.storage.guards.identity import INITIAL_CLASS_FILE, FoundingClass
+from rayraft.storage.guards.identity import FoundingClass
 
 CLASS_FILE = "class"
+INITIAL_CLASS_FILE = "founding-class"  # renamed to this at the first upgrade, after which `start` may get another class
 
 
 class NodeMachine(ObjectMachine):

@@ -23,7 +23,6 @@ from rayraft.client.waiting import run_in_thread
 from rayraft.coordination.workflow_scope import ThisStep
 from rayraft.errors import FlowStopped
 from rayraft.ray.private import has_custom_serializer, is_ray_worker
-from rayraft.util.lazy import load_everything
 from rayraft.workflows.engine.remote_steps import Boxed, RemoteCall, attempt_in_this_thread, perform, timed_out
 from rayraft.workflows.outcomes import Outcome
 from rayraft.workflows.values import code
@@ -149,7 +148,6 @@ def run_step(
     *externals: Any,
 ) -> tuple[bytes, str]:
     """Run a step in this worker. An interrupted step may leave module state half updated, so its worker exits."""
-    load_everything()  # now, because the timeout of the step could interrupt an import
     values = [[each] if at in boxed else each for at, each in enumerate(externals)]
     before, code.active_shipped_modules = code.active_shipped_modules, modules
     try:

@@ -35,7 +35,6 @@ from rayraft.ray.workflows.actors import create_actors, pool_actors, serve_group
 from rayraft.ray.workflows.dispatching import PoolReconciler
 from rayraft.ray.workflows.environment import Environment, find_environment, preserve_environment
 from rayraft.ray.workflows.tasks import externalize, launch, wait_releasing_cpus
-from rayraft.util.lazy import load_everything
 from rayraft.workflows.engine.backend import POOL_KEY_SEPARATOR, WorkflowBackend
 from rayraft.workflows.engine.execution import RunExecution
 from rayraft.workflows.engine.runtime import workflow_runtime
@@ -74,7 +73,6 @@ class FlowWorker:
     _pool = SHARED_POOL
 
     def __init__(self, group: str) -> None:
-        load_everything()
         gc.freeze()  # each run leaves cycles, and collecting them need not scan Ray's modules
         self._group = group
         self._slots = threading.Semaphore(MAX_CONCURRENT_RUNS)
@@ -229,7 +227,6 @@ class PoolWorker(FlowWorker):
 
 def work_apart(group: str, ticket: str) -> None:
     """Execute one workflow run in this separate process, so that a crash does not affect other runs."""
-    load_everything()
     if (run := take_run_from_shared_pool(connect(group), None, ticket)) is not None:
         _install_modules(run)
         execute_run(run)
@@ -253,7 +250,6 @@ class FlowDispatcher:
     """
 
     def __init__(self, group: str, generation: int) -> None:
-        load_everything()
         self._group, self._generation = group, generation
         self._was_restarted = was_restarted()
         threading.Thread(target=serve_group, args=(group, self._serve), name="rayraft-dispatcher", daemon=True).start()

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 import msgspec
 
+from rayraft.machine.hashing.tags import UNTAGGED
 from rayraft.raft.quorum import majority
 from rayraft.raft.types import NodeId
 from rayraft.versions import between_versions
@@ -42,8 +43,6 @@ class TaggedVerdict(Verdict, frozen=True, array_like=True):
 
 def make_verdict(index: int, voters: tuple[NodeId, ...], reports: dict[NodeId, tuple[str, bytes]]) -> Verdict:
     """Return the verdict to log for the nodes' tags and digests."""
-    from rayraft.machine.hashing.tags import UNTAGGED  # clients import this module, and hash no state
-
     digests = _comparable_digests(reports, UNTAGGED, None)
     if all(tag == UNTAGGED for tag, _ in reports.values()):
         return Verdict(index, voters, digests)
@@ -54,8 +53,6 @@ def make_verdict(index: int, voters: tuple[NodeId, ...], reports: dict[NodeId, t
 
 def comparable_part(verdict: Verdict, tag: str, own: bytes | None) -> tuple[Verdict, bool]:
     """Return what a verdict proves to a node with this tag and digest, and whether any nodes were left out."""
-    from rayraft.machine.hashing.tags import UNTAGGED  # clients import this module, and hash no state
-
     if tag == UNTAGGED:
         return verdict, False
     if isinstance(verdict, TaggedVerdict) and verdict.reports:

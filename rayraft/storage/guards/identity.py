@@ -27,8 +27,6 @@ from rayraft.versions import between_versions
 
 IDENTITY_FORMAT_VERSION = 1
 IDENTITY_FILE = "identity"
-# The initial class is renamed to this at the first upgrade, after which `start` may get another class.
-INITIAL_CLASS_FILE = "founding-class"
 _TIME_DIGITS, _RANDOM_BYTES = 8, 6  # a ``cluster_id`` is this many hex digits of time, then this many random bytes
 # A group's fencing tokens start at a million times the time in its ID, so each second has room for a million tokens.
 _ENTRIES_PER_SECOND = 10_000  # allows for 100 tokens per log entry, and is more entries than a group commits

@@ -25,7 +25,6 @@ from rayraft.ray.admin import actors, deadlines, leader_requests, membership, sc
 from rayraft.ray.admin.backup import take_backup
 from rayraft.ray.admin.cluster import Cluster
 from rayraft.ray.admin.membership import NewNode
-from rayraft.ray.admin.notices import ignore_progress
 from rayraft.ray.discovery.binding import Binding
 from rayraft.ray.machines.placement import Machine, Place
 from rayraft.ray.machines.view import MachineView
@@ -254,7 +253,7 @@ def test_add_member_does_not_retry_other_rejections(group: ScriptedGroup, joins:
 
 
 def scale(group: ScriptedGroup, nodes: int) -> Configuration:
-    return scale_and_restart.scale(cast("Any", group), nodes, ignore_progress)
+    return scale_and_restart.scale(cast("Any", group), nodes, scale_and_restart.ignore_progress)
 
 
 def test_scale_up_adds_new_voters(group: ScriptedGroup, joins: list[NodeId]) -> None:

@@ -13,7 +13,6 @@ from rayraft.machine.code.classes import pack_class
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.raft.types import Configuration
 from rayraft.ray.admin import actors, deadlines, group, scale_and_restart, upgrades
-from rayraft.ray.admin.notices import ignore_progress
 from rayraft.ray.machines.placement import Machine, Place, Placement
 from rayraft.ray.machines.view import view_machines
 from rayraft.ray.spec import NodeReport, NodeState
@@ -107,7 +106,7 @@ class Group:
 def hand_over(group: Group, node: int) -> list[int]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(scale_and_restart.membership, "transfer_leadership", lambda _, heir: group.transfers.append(heir))
-        scale_and_restart._hand_over_leadership(cast("Any", group), node, ignore_progress)
+        scale_and_restart._hand_over_leadership(cast("Any", group), node, scale_and_restart.ignore_progress)
     return group.transfers
 
 

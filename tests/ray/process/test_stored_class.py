@@ -23,9 +23,9 @@ from rayraft.raft.ready import RaftConfig
 from rayraft.ray.process import node_disk
 from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeSpec, NodeState
-from rayraft.ray.startup.initial_class import CLASS_FILE
+from rayraft.ray.startup.initial_class import CLASS_FILE, INITIAL_CLASS_FILE
 from rayraft.replica import Replica, ReplicaConfig
-from rayraft.storage.guards.identity import INITIAL_CLASS_FILE, read_identity, rewrite_identity
+from rayraft.storage.guards.identity import read_identity, rewrite_identity
 from tests.support import until
 
 SCRIPT = """

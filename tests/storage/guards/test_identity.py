@@ -12,10 +12,9 @@ from rayraft.errors import DiskFailed, StorageError, WrongDirectory
 from rayraft.raft.types import Configuration
 from rayraft.ray.machines.disk_survey import LOCATIONS_FILE
 from rayraft.ray.process.oom import LAST_PROCESS_FILE
-from rayraft.ray.startup.initial_class import CLASS_FILE
+from rayraft.ray.startup.initial_class import CLASS_FILE, INITIAL_CLASS_FILE
 from rayraft.storage.event_log import EventLog
 from rayraft.storage.guards.identity import (
-    INITIAL_CLASS_FILE,
     FoundingClass,
     Identity,
     check_identity,
