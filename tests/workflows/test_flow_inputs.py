@@ -276,6 +276,7 @@ def test_retry_stops_if_another_worker_has_got_the_returned_job(sandbox: Sandbox
     run.retry()
     with pytest.raises(rayraft.FlowStopped, match="no longer holds its job"):
         run.result()
+    until(lambda: jobs.qsize() == 2, "the other job to return")
     assert contents(jobs) == [*"cd"]
 
 
