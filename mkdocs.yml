@@ -12,72 +12,42 @@ nav:
   - Getting started:
       - index.md
       - getting-started/quickstart.md
-      - getting-started/choosing.md
-      - getting-started/classes.md
-      - operations/deploy.md
+      - getting-started/benchmarks.md
+      - getting-started/clients.md
+      - getting-started/scaling.md
       - guarantees.md
-      - Walk-throughs:
-          - getting-started/benchmarks.md
-          - getting-started/clients.md
-          - getting-started/scaling.md
   - Guides:
-      - getting-started/calls.md
-      - guides/durable.md
-      - guides/porting.md
+      - guides/classes.md
+      - guides/calls.md
       - guides/waiting.md
       - guides/idempotency.md
+      - guides/durable.md
+      - guides/porting.md
+      - guides/key-value.md
       - guides/coordination.md
       - guides/workflows.md
-      - guides/class-upgrades.md
-      - guides/packages.md
-      - guides/disk.md
       - guides/shards.md
-      - guides/applications.md
+      - guides/large-state.md
       - guides/testing.md
-      - guides/typing.md
-      - guides/shell.md
-      - guides/recipes.md
   - Operations:
-      - operations/gateway.md
+      - operations/deploy.md
+      - operations/platforms.md
       - operations/members.md
+      - operations/backups.md
       - operations/failures.md
       - operations/monitoring.md
-      - operations/archive.md
-      - operations/backups.md
-  - troubleshooting.md
+      - operations/gateway.md
+      - operations/upgrades.md
   - Reference:
+      - reference/concepts.md
       - reference/api.md
       - reference/cli.md
       - reference/settings.md
       - reference/errors.md
-      - reference/glossary.md
-      - reference/compatibility.md
-      - reference/upgrading-rayraft.md
+      - reference/workflows.md
+      - reference/performance.md
+      - reference/benchmarks.md
       - changelog.md
-      - reference/earlier-releases.md
-      - Objects:
-          - reference/objects/class-reference.md
-          - reference/objects/clocks-and-randomness.md
-          - reference/objects/call-reference.md
-          - reference/objects/durable-reference.md
-          - reference/objects/class-upgrade-reference.md
-          - reference/objects/testing-reference.md
-          - reference/objects/memory.md
-          - reference/objects/divergence.md
-          - reference/objects/disk-reference.md
-          - reference/objects/shard-reference.md
-      - Coordination:
-          - reference/coordination/coordination-reference.md
-          - reference/coordination/workflow-reference.md
-      - Clusters:
-          - reference/clusters/deploy-reference.md
-          - reference/clusters/membership-reference.md
-          - reference/clusters/wrong-disks.md
-          - reference/clusters/monitoring-reference.md
-          - reference/clusters/archive-reference.md
-      - Benchmarks:
-          - reference/benchmarks/performance.md
-          - reference/benchmarks/benchmark-reference.md
 
 theme:
   name: material

@@ -44,15 +44,15 @@ ESSENTIALS = {
     "NodeReport": "The status of one node, from `Cluster.status`",
 }
 FEATURES = {  # section: (guide, names)
-    "Waiting for several calls": ("objects/call-reference.md", "get wait_ready"),
+    "Waiting for several calls": ("../guides/calls.md", "get wait_ready"),
     "Durable actors": ("../guides/durable.md", "durable save"),
     "Idempotency keys": ("../guides/idempotency.md", "task_key"),
-    "Batches and tracing": ("../getting-started/calls.md", "Batch Trace FollowerSteps"),
+    "Batches and tracing": ("../guides/calls.md", "Batch Trace FollowerSteps"),
     "Replicated classes": (
-        "../getting-started/classes.md",
+        "../guides/classes.md",
         "now wall_time uuid4 after cancel on_process_exit this_process emit new_token renamed_from Replicated",
     ),
-    "Scans, transactions and watches": ("../guides/recipes.md", "iterate transaction watch Watch Change"),
+    "Scans, transactions and watches": ("../guides/key-value.md", "iterate transaction watch Watch Change"),
     "Locks and queues": (
         "../guides/coordination.md",
         "Coordinator Lock Semaphore Held Holder Election Leader Queue Job JobBatch Progress Part Failure Barrier Latch",
@@ -63,7 +63,7 @@ FEATURES = {  # section: (guide, names)
         "Schedule",
     ),
     "Shards": ("../guides/shards.md", "by_key ShardedCluster Table"),
-    "State on disk": ("../guides/disk.md", "DiskDict DiskKeyValue"),
+    "State on disk": ("../guides/large-state.md", "DiskDict DiskKeyValue"),
     "Backups and recovery": ("../operations/backups.md", "restore forget BackupHeader Archive ArchiveStatus"),
     "Group status": (
         "../operations/monitoring.md",
@@ -102,12 +102,13 @@ RETURNED = {
     "Table": ("machine.sharding.routing_table", "ShardedCluster.table", "version groups"),
     "ThisStep": ("coordination.workflow_scope", "this_step", None),
 }
-# Members that only the package itself uses.
+# Members that programs do not call.
 HIDDEN = {
     "BackupHeader": "meta",
     "Cluster": "admit dismiss handle leader_report operator passed quick_reports wait_until_all_have",
     "ShardedCluster": "numbers routes",
     "Holding": "catch_up in_a_loop is_over lose sure_until update",
+    "Queue": "task_done",  # it only raises an error that says how to acknowledge a job
     "Task": "finish_steps",
     "TaskSource": "finish finish_and_go_on give_back_brought",
     "KeyValue": "commit follow read unchanged",

@@ -17,14 +17,15 @@ def on_files(files: Files, config: Any) -> Files:
         files.append(File.generated(config, on_site, content=text))
     for notebook in sorted((ROOT / "notebooks").glob("*.ipynb")):
         files.append(File.generated(config, f"notebooks/{notebook.name}", abs_src_path=str(notebook)))
-    for example in sorted((ROOT / "examples").glob("*.py")):
+    for example in sorted([*ROOT.glob("examples/*.py"), *ROOT.glob("examples/deploy/*.*")]):
         # The site excludes other Python files, such as these hooks.
         included = InclusionLevel.INCLUDED
-        files.append(File.generated(config, f"examples/{example.name}", abs_src_path=str(example), inclusion=included))
+        on_site = example.relative_to(ROOT).as_posix()
+        files.append(File.generated(config, on_site, abs_src_path=str(example), inclusion=included))
     return files
 
 
 def on_page_markdown(markdown: str, **_: Any) -> str:
     for name, on_site in OUTSIDE_PAGES.items():
         markdown = markdown.replace(f"../{name}", on_site).replace(f"]({name}", f"]({on_site}")
-    return markdown.replace("../notebooks/", "notebooks/")
+    return markdown.replace("../notebooks/", "notebooks/").replace("../examples/", "examples/")

@@ -1,4 +1,4 @@
-"""The sdist and the wheel build without warnings, and the README's examples run on the installed wheel."""
+"""The sdist and the wheel build without warnings, and the README's example runs on the installed wheel."""
 
 from __future__ import annotations
 
@@ -45,15 +45,13 @@ def test_distributions_have_the_whole_package_and_no_tests(dist: Path) -> None:
         assert f"{name}/tests" not in sdist.getnames()
 
 
-def test_readme_examples_run_on_the_installed_wheel(dist: Path, tmp_path: Path) -> None:
+def test_readme_example_runs_on_the_installed_wheel(dist: Path, tmp_path: Path) -> None:
     python = tmp_path / "venv/bin/python"
     run(tmp_path, sys.executable, "-m", "venv", "--without-pip", "venv")
     run(tmp_path, sys.executable, "-m", "pip", "--python", python, "install", "--no-compile", *dist.glob("*.whl"))
     readme = list(blocks(ROOT / "README.md"))
-    examples = [block for block in readme if block.title]
-    assert [example.title for example in examples] == ["counter.py", "scheduler.py"]
-    for example in examples:
-        (tmp_path / example.title).write_text(example.text)
-        first, second = commands(readme[readme.index(example) + 1])
-        assert first.output in run(tmp_path, python, example.title)
-        assert second.output in run(tmp_path, python, example.title)
+    (example,) = [block for block in readme if block.title]
+    (tmp_path / example.title).write_text(example.text)
+    first, second = commands(readme[readme.index(example) + 1])
+    assert first.output in run(tmp_path, python, example.title)
+    assert second.output in run(tmp_path, python, example.title)

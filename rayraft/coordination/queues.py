@@ -100,7 +100,7 @@ def _finish_jobs(jobs: Sequence[Job]) -> WaitGenerator[None]:
 
 
 class Queue(TaskSource[Job]):
-    """A durable, cluster-wide queue with the methods and exceptions of `queue.Queue`.
+    """A durable, cluster-wide queue with the methods and exceptions of `queue.Queue`, except `join` and `task_done`.
 
     ```python
     jobs = rayraft.Queue(coord, "jobs")

@@ -213,6 +213,7 @@ def step(
     wait for with ``result()``, ``await`` or `rayraft.wait`. Outside a run, a step is an ordinary function.
 
     Exceptions are recorded just like results. A step whose process dies is executed again, which `this_step` reports.
+    A remote step fails at its fourth crash, unless ``retries`` is higher, and a run after ten crashes at one step.
 
     Args:
         function: The function, if ``@rayraft.step`` is used without parentheses.

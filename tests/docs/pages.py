@@ -24,6 +24,11 @@ class Block:
     line: int
 
 
+def page_id(page: Path) -> str:
+    """Return a name such as ``guides/calls``. Pages in different folders can have the same file name."""
+    return page.relative_to(ROOT).with_suffix("").as_posix().removeprefix("docs/")
+
+
 def blocks(page: Path) -> Iterator[Block]:
     opened: re.Match[str] | None = None
     lines: list[str] = []

@@ -11,18 +11,20 @@ import pytest
 
 import rayraft
 from rayraft.testing import Sandbox
-from tests.docs.pages import PAGES, ROOT, Block, blocks, commands
+from tests.docs.pages import PAGES, ROOT, Block, blocks, commands, page_id
 from tests.docs.session import NOT_HERE, matches, on_one_node, program, run
 
-EXAMPLES = {page.stem: page for page in PAGES if program(page).split("\n", 1)[1].strip()}
+EXAMPLES = {page_id(page): page for page in PAGES if program(page).split("\n", 1)[1].strip()}
 TESTED_ELSEWHERE = {
     "README",  # tests/test_package.py
-    *("benchmarks", "clients", "scaling"),  # each has a file here
-    *("deploy", "deploy-reference", "gateway"),  # test_deploy.py and tests/gateway/
+    "contributing/adding-a-benchmark",  # tests/bench/test_json_keys.py
+    "contributing/testing",  # tests/lab/history/test_jepsen.py
+    *("getting-started/benchmarks", "getting-started/clients", "getting-started/scaling"),  # each has a file here
+    *("operations/deploy", "operations/platforms", "operations/gateway"),  # test_deploy.py and tests/gateway/
 }
-WITHOUT_RAY = {"applications", "classes", "histories", "monitoring", "testing", "typing", "waiting"}
+WITHOUT_RAY = {"guides/classes", "guides/testing", "guides/waiting", "operations/monitoring"}
 # These pages start many processes, or need three nodes. Their examples are only compiled.
-EXPENSIVE = {"archive", "backups", "failures", "members"}
+EXPENSIVE = {"operations/backups", "operations/failures", "operations/members"}
 
 # Every example on these pages must run. One that only illustrates goes in a `text` block.
 TUTORIALS = [page for page in PAGES if page.parent.name in ("getting-started", "guides")]
@@ -30,9 +32,9 @@ TUTORIALS = [page for page in PAGES if page.parent.name in ("getting-started", "
 SETUP = ("pip install", "ray get-auth-token", "ray stop", "ssh")
 # The files and commands that `program` leaves out, by their first words, and the test file that runs them instead.
 RUN_BY = {
-    ("applications", "web.py"): "tests/ray/test_applications.py",
-    ("applications", "serving.py"): "tests/ray/test_applications.py",
-    ("applications", "serve run"): "tests/ray/test_applications.py",
+    ("clients", "web.py"): "tests/ray/test_applications.py",
+    ("clients", "serving.py"): "tests/ray/test_applications.py",
+    ("clients", "serve run"): "tests/ray/test_applications.py",
     ("benchmarks", "rayraft bench"): "tests/docs/test_benchmarks.py",
     ("clients", "rayraft gateway"): "tests/docs/test_clients.py",
     ("clients", "laptop.py"): "tests/docs/test_clients.py",
@@ -46,8 +48,9 @@ RUN_BY = {
 def test_examples_on_each_docs_page_run_and_print_the_documented_output(
     page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    edit: Callable[[str], str] = str if page == "quickstart" else on_one_node  # it lists the directories of three nodes
-    run(tmp_path / f"{page}.py", program(EXAMPLES[page], edit), monkeypatch)
+    lists_three_nodes = page == "getting-started/quickstart"
+    edit: Callable[[str], str] = str if lists_three_nodes else on_one_node
+    run(tmp_path / "page.py", program(EXAMPLES[page], edit), monkeypatch)
 
 
 @pytest.mark.long
@@ -58,12 +61,12 @@ def test_examples_that_need_no_ray_print_the_documented_output(
     with Sandbox() as sandbox:
         monkeypatch.setattr(rayraft, "start", sandbox.start)
         monkeypatch.setattr(rayraft, "connect", sandbox.connect)
-        run(tmp_path / f"{page}.py", program(EXAMPLES[page]), monkeypatch)
+        run(tmp_path / "page.py", program(EXAMPLES[page]), monkeypatch)
 
 
-@pytest.mark.parametrize("page", TUTORIALS, ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", TUTORIALS, ids=page_id)
 def test_every_example_of_a_tutorial_is_run(page: Path) -> None:
-    assert page.stem not in EXPENSIVE
+    assert page_id(page) not in EXPENSIVE
     others = {start: test for (stem, start), test in RUN_BY.items() if stem == page.stem}
     left = [*left_out(page)]
     assert not [each for each in left if not each.startswith((*SETUP, *others))], "run these, or use a `text` block"

@@ -1,4 +1,4 @@
-"""Every promise in docs/guarantees.md cites a test, and every cited test exists. No test module is imported."""
+"""Every promise in docs/contributing/testing.md cites a test, and every cited test exists. None is imported."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from tests.docs.pages import ROOT, prose, rows
 
-PAGE = ROOT / "docs/guarantees.md"
+PAGE = ROOT / "docs/contributing/testing.md"
 _CITATION = re.compile(r"`(tests/[\w/]+\.py)::(test_\w+)`")
 _PROMISE_TABLE = re.compile(r"^\| Promise \|.*\n\| ---.*\n((?:\|.*\n?)+)", re.MULTILINE)
 

@@ -15,7 +15,7 @@ import pytest
 import rayraft.testing
 from rayraft import errors
 from rayraft.ray.sharding.cluster import ShardedCluster
-from tests.docs.pages import PAGES, ROOT, anchors, links, prose, rows
+from tests.docs.pages import PAGES, ROOT, anchors, links, page_id, prose, rows
 
 DOCS = ROOT / "docs"
 UNITS = {"s": 1.0, "ms": 0.001, "KiB": 1 << 10, "MiB": 1 << 20}
@@ -90,7 +90,7 @@ def test_errors_page_lists_every_exception_class() -> None:
     assert sorted(shown) == sorted(kinds - {"ArchiveError", "RayraftError", "StorageError"})
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", PAGES, ids=page_id)
 def test_internal_links_point_to_existing_pages_and_headings(page: Path) -> None:
     for link in links(page):
         if "://" in link:
@@ -110,7 +110,7 @@ def test_every_page_is_linked_from_the_readme_or_another_page() -> None:
     assert {page for page in PAGES if page.name != "README.md"} <= linked
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", PAGES, ids=page_id)
 def test_api_names_mentioned_in_the_docs_exist(page: Path) -> None:
     """`rayraft.name`, `cluster.name` and `Settings(name=...)` in code marks."""
     for code in _CODE.findall(prose(page)):

@@ -15,7 +15,8 @@ from pathlib import Path
 import pytest
 
 import rayraft
-from rayraft.cli import all_commands
+from rayraft.cli import COMMANDS_BY_PANEL, all_commands
+from rayraft.cli.common import HELP_PANEL_TESTING
 from rayraft.sharding.handle import ShardedHandle
 from tests.docs.pages import ROOT, blocks, links
 from tests.releases.interface import RETURNED
@@ -43,9 +44,16 @@ def test_the_reference_has_every_public_name_and_command() -> None:
     elsewhere = {"Settings", "ClientConfig", "Placement"}  # settings.md
     names = {name for name in rayraft.__all__ if not is_error(name)} - elsewhere
     assert not [name for name in names if f"\n### {name}\n" not in (DOCS / "reference/api.md").read_text()]
-    assert not [
-        name for name in all_commands().commands if f"### rayraft {name}" not in (DOCS / "reference/cli.md").read_text()
-    ]
+    for_users = all_commands().commands.keys() - COMMANDS_BY_PANEL[HELP_PANEL_TESTING].keys()
+    assert set(re.findall(r"^### rayraft (\S+)$", (DOCS / "reference/cli.md").read_text(), re.MULTILINE)) == for_users
+
+
+def test_the_cli_reference_marks_optional_arguments_and_describes_common_options_once() -> None:
+    text = (DOCS / "reference/cli.md").read_text()
+    assert "rayraft put NAME KEY [VALUE] [OPTIONS]" in text
+    assert "rayraft call NAME METHOD [ARGS...] [OPTIONS]" in text
+    assert "`, `-n`" in text
+    assert text.count("| `--ca-file FILE` |") == 1
 
 
 def test_the_navigation_has_exactly_the_pages_for_users() -> None:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.pages import PAGES, ROOT, blocks, commands
+from tests.docs.pages import PAGES, ROOT, blocks, commands, page_id
 
 # Their Python blocks are signatures and excerpts.
 MANUAL = [page for page in PAGES if page.name != "api.md" and page.parent != ROOT / "docs/contributing"]
@@ -57,7 +57,7 @@ def commands_without_a_cluster(page: Path) -> Iterator[str]:
                 yield command.text
 
 
-@pytest.mark.parametrize("page", MANUAL, ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", MANUAL, ids=page_id)
 def test_examples_need_nothing_from_an_earlier_process(page: Path) -> None:
     assert not [names for script in scripts(page) if (names := undefined_names(script))]
     assert not [*commands_without_a_cluster(page)], "begin the page with `ray start --head`"

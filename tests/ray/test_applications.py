@@ -28,8 +28,8 @@ from tests.docs.pages import blocks
 from tests.support import until
 
 Start = Callable[..., rayraft.Handle]
-PAGE = Path(__file__).parents[2] / "docs/guides/applications.md"
-FILES = {block.title: block.text for block in blocks(PAGE) if block.title}
+PAGE = Path(__file__).parents[2] / "docs/getting-started/clients.md"
+FILES = {block.title: block.text.replace('"stats"', '"visits"') for block in blocks(PAGE) if block.title}
 SERVERS = [line for block in blocks(PAGE) if block.language == "sh" for line in block.text.splitlines()]
 WAIT_TIMEOUT = 120.0
 

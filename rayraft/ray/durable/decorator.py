@@ -50,7 +50,7 @@ def durable(
         attributes: The names of the attributes or properties to save. Without names, all attributes are saved. With
             names, the actor is refused unless each other attribute is transient, a lock, or an immutable value that no
             call rebinds.
-        store: The name of a running `KeyValue` or `DiskKeyValue`. Many actors can share one.
+        store: Required. The name of a running `KeyValue` or `DiskKeyValue`. Many actors can share one.
         key: What identifies this actor's state: a string, or a function of ``self`` that is called after ``__init__``.
             Defaults to the actor's namespace and name.
         lock: The name of an attribute with a `threading` lock, which is held while the state is pickled.

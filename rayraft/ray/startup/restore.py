@@ -97,7 +97,9 @@ def restore(
     The backup of a sharded object is a directory. It is restored to the same number of shards, or to ``shards``. An
     unsharded backup can also be restored to ``shards`` if its methods declare their routing (see `command`).
 
-    The arguments are the same as for `start`. The object runs its stored code, and is upgraded to ``machine`` if given.
+    The other arguments mean the same as in `start`.
+
+    The object runs its stored code, and is upgraded to ``machine`` if given.
     A built-in class is always upgraded to the installed version.
     **Unpickling runs code, so restore only files that you trust.** The group gets a new ID. Sessions of the old group's
     clients are not restored, so none of their commands is applied twice. The directories ``data_dir/node-i`` must be
