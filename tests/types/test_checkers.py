@@ -16,7 +16,9 @@ from tests.docs.pages import ROOT, blocks
 pytestmark = pytest.mark.long
 PROGRAMS = {
     "sample.py": Path(__file__).with_name("sample.py").read_text(),
-    "page.py": "".join(block.text for block in blocks(ROOT / "docs/guides/typing.md") if block.language == "python"),
+    "page.py": next(
+        block.text for block in blocks(ROOT / "docs/guides/calls.md") if "rayraft.Replicated" in block.text
+    ),
 }
 WRONG = {
     (name, number)

@@ -25,7 +25,7 @@ from rayraft.storage.event_log import EventLog
 
 POLL_SECONDS = 1.0
 LOW_MEMORY_PAUSE_MESSAGE = (
-    "has too little free memory to fork, so it pauses for snapshots and digests. See docs/reference/objects/memory.md"
+    "has too little free memory to fork, so it pauses for snapshots and digests. See docs/guides/large-state.md"
 )
 IDLE_POLL_SECONDS = 30.0  # an idle node is polled this often even if it appears unchanged
 

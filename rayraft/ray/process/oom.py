@@ -32,7 +32,7 @@ MIN_LARGE_OBJECT_BYTES: Final = 64 << 20  # below this, buffers and caches domin
 DISK_STATE_CACHE_BYTES: Final = 500_000_000  # what the database behind DiskDicts may use, whatever its size
 OOM_ADVICE: Final = (
     "Ray kills restartable actors such as nodes first, regardless of which process uses the memory. "
-    "See docs/reference/objects/memory.md"
+    "See docs/guides/large-state.md"
 )
 
 
@@ -136,7 +136,7 @@ def _describe_large_object(size: int, limit: int) -> str:
     return (
         f"the object uses about {format_megabytes(size)} of this machine's {format_megabytes(limit)} of memory, and "
         "snapshots need up to 2.5 times the object's size. Keep large data in a rayraft.DiskDict or "
-        "rayraft.DiskKeyValue, or add memory. See docs/reference/objects/memory.md"
+        "rayraft.DiskKeyValue, or add memory. See docs/guides/large-state.md"
     )
 
 
