@@ -1,6 +1,6 @@
-"""Redraw the latency-throughput plot from stored results.
+"""Draw the latency-throughput plot from saved results.
 
-python benchmarks/plot_curve.py [RESULTS.json] [--out PLOT.png]
+python benchmarks/plot_curve.py RESULTS.json [--out PLOT.png]
 """
 
 from __future__ import annotations
@@ -13,12 +13,10 @@ import typer
 
 from rayraft.bench.report.curve_plot import draw_curves
 
-ROOT = Path(__file__).resolve().parent.parent
-
 
 def main(
-    results: Annotated[Path, typer.Argument(exists=True, dir_okay=False)] = ROOT / "benchmarks/results/curve.json",
-    out: Path = ROOT / "docs/pictures/curve.png",
+    results: Annotated[Path, typer.Argument(exists=True, dir_okay=False)],
+    out: Path = Path("curve.png"),
 ) -> None:
     saved = json.loads(results.read_text(encoding="utf-8"))
     repeats = [repeat["curve"] for repeat in saved.get("repeats", ()) if "curve" in repeat]

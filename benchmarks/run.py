@@ -19,7 +19,7 @@ HERE = Path(__file__).resolve().parent
 def command_for(name: str, command: str, options: list[str]) -> list[str]:
     """Return a run's command line. `rayraft bench` stores its results, unless options change the configuration."""
     program, *words = shlex.split(command)
-    if words[0] == "bench" and words[1] != "quick" and not options:
+    if words[0] == "bench" and not options:
         options = ["--json", f"benchmarks/results/{name}.json"]
     return [sys.executable, *(["-m", "rayraft.cli"] if program == "rayraft" else []), *words, *options]
 

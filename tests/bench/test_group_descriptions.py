@@ -24,13 +24,13 @@ from rayraft.bench.report.report import Report, plan_settings_as_json
 from rayraft.bench.report.results import Results, Row
 from rayraft.bench.suite import run_sections
 from rayraft.testing import Sandbox
+from tests.bench.saved_runs import SAVED_RUNS
 from tests.bench.support import SURROUNDINGS, kills, latency, plain
 
 FACTS: dict[str, list[Any]] = {"class": ["Bank"], "fsync": [False], "links": [True], "tls": [True], "ray": ["2.99"]}
 ONE_NODE = GroupDescription(1, 1, 0, 0, [["1"]], 1, nodes=FACTS)
 ONE_NODE_TEXT = "Bank: 1 node on one machine, fsync OFF, direct TCP enabled, TLS"
 THREE_NODES = GroupDescription(1, 3, 0, 0, [["1"], ["2"], ["3"]], 3)
-SAVED_RESULTS = sorted((Path(__file__).parents[2] / "benchmarks" / "results").glob("*.json"))
 
 
 def report_of(*groups: GroupDescription, **surroundings: Any) -> Report:
@@ -123,8 +123,8 @@ def test_comparison_warns_of_a_busy_machine_in_either_run() -> None:
 
 
 def test_comparison_opens_results_without_groups_and_says_so() -> None:
-    for path in SAVED_RESULTS:
-        assert compare(path, path).differences == []
+    for run in SAVED_RUNS.values():
+        assert compare(run, run).differences == []
     old = report_of().as_json()
     del old["groups"]
     assert compare(old, report_of(ONE_NODE).as_json()).differences == [

@@ -1,4 +1,4 @@
-"""Each section still writes the `--json` keys of the published results, so that saved runs stay comparable."""
+"""Each section still writes the `--json` keys of earlier results, so that saved runs stay comparable."""
 
 from __future__ import annotations
 
@@ -20,17 +20,18 @@ from rayraft.bench.sections.disk.table import disk_results
 from rayraft.bench.sections.index import SECTIONS
 from rayraft.bench.sections.processes import CombinedResult, process_results
 from tests.bench.fake_cluster import FakeCluster
+from tests.bench.saved_runs import SAVED_RUNS
 from tests.bench.support import GAPS, column_of, everything, example_archive_results, latency, quiet_stage
 
-RESULTS = Path(__file__).parents[2] / "benchmarks" / "results"
-# By file name. The first run whole on a fake cluster, and the others build their results from example measurements.
+ROOT = Path(__file__).parents[2]
+# By name. The first run whole on a fake cluster, and the others build their results from example measurements.
 COMPARISONS = "gateway handles imports links locality network-5ms peers slow-disk steady-state workers workers-no-links"
 OTHERS = "archive breakdown clients coordination disk growth kills large-calls reshard tls workflows"
 
 
 def load(file: str) -> tuple[str, Any]:
     """Return the section in a stored run, and the run."""
-    stored = SavedRun.read(RESULTS / f"{file}.json", file).content
+    stored = SavedRun.read(SAVED_RUNS[file], file).content
     [section] = stored["repeats"][0]
     return section, stored
 
@@ -83,7 +84,7 @@ def test_results_have_the_stored_keys(file: str) -> None:
 
 
 def test_example_for_contributors_writes_the_documented_names(monkeypatch: pytest.MonkeyPatch) -> None:
-    page = (RESULTS.parents[1] / "docs" / "contributing" / "adding-benchmarks.md").read_text()
+    page = (ROOT / "docs" / "contributing" / "adding-a-benchmark.md").read_text()
     example: dict[str, Any] = {}
     exec(page.split("```python")[1].split("```")[0], example)
     FakeCluster(monkeypatch)

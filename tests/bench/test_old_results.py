@@ -18,10 +18,10 @@ from rayraft.bench.report.report import Report, plan_settings_as_json
 from rayraft.bench.sections.index import SECTIONS
 from rayraft.errors import BadConfiguration
 from rayraft.formats.bench_results import with_current_names
+from tests.bench.saved_runs import SAVED_RUNS
 from tests.bench.support import SURROUNDINGS, everything
 
 SAMPLE = Path(__file__).with_name("results_of_1_3.json")
-PUBLISHED = sorted((Path(__file__).parents[2] / "benchmarks" / "results").glob("*.json"))
 
 
 def old_run(raw: dict[str, Any], *metrics: str, **rest: Any) -> dict[str, Any]:
@@ -42,13 +42,13 @@ def test_file_of_1_3_reads_like_the_same_results_saved_today() -> None:
     assert "failover.downtime.p50" in comparison._repr_html_()
 
 
-@pytest.mark.parametrize("path", PUBLISHED, ids=lambda path: path.stem)
-def test_published_result_keeps_every_metric_under_a_current_section(path: Path) -> None:
-    stored = json.loads(path.read_text(encoding="utf-8"))
-    converted = SavedRun.read(path, "run").content
+@pytest.mark.parametrize("run", SAVED_RUNS)
+def test_saved_run_keeps_every_metric_under_a_current_section(run: str) -> None:
+    stored = SAVED_RUNS[run]
+    converted = SavedRun.read(stored, "run").content
     assert [*converted["figures"].values()] == [*stored["figures"].values()]
     assert {name.partition(".")[0] for name in converted["figures"]} <= SECTIONS.keys()
-    assert "change" in repr(compare(path, path))
+    assert "change" in repr(compare(stored, stored))
 
 
 def test_sections_that_ran_at_several_sizes_are_converted_everywhere() -> None:

@@ -173,7 +173,7 @@ def test_documented_example_histories_give_the_documented_verdicts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    examples = {block.title: block.text for block in blocks(ROOT / "docs/contributing/histories.md")}
+    examples = {block.title: block.text for block in blocks(ROOT / "docs/contributing/testing.md")}
     for name in ("stale.edn", "register.log"):
         Path(name).write_text(examples[name])
     exec(examples["record.py"], {})
