@@ -1,8 +1,7 @@
 """Fault-tolerant Python objects: replicate a plain class across Ray actors with Raft, durable on a majority.
 
 Start with `ray/startup/start.py` (`start`), `machine/api/decorators.py` (`command` and `query`) and `client/handle.py`.
-This module only lists the public names, which load on first use. `docs/contributing/how-it-works.md` describes the
-layers.
+This module only lists the public names, which load on first use. `docs/contributing/design.md` describes the layers.
 """
 
 import sys as _sys

@@ -10,9 +10,9 @@ from rayraft.machine.api.decorators import command_flags, marked_methods
 from rayraft.machine.calls import encode_call
 from rayraft.machine.coordination.coordinator import Coordinator
 
-# The newest command that this client calls, which came with rayraft 1.1. Given an unknown ticket, it does nothing.
+# The newest command that this client requires. Given an unknown ticket, it does nothing.
 REQUIRED_COMMAND: Final = "release_at"
-# The methods that a coordinator from 1.3 lacks, and whether each is a command. This client works without them.
+# The methods that a coordinator's stored class may lack, and whether each is a command. This client works without them.
 OPTIONAL_METHODS: Final = {
     "outgoing_job": False,
     "delete_outgoing_job": True,

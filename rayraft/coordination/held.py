@@ -161,7 +161,7 @@ class Holding(Returnable):
 
     @property
     def in_a_loop(self) -> bool:
-        """Always False. Kept for compatibility with an earlier release."""
+        """Always False. Users' stored code may read it."""
         return False
 
     def update(self, answer: Any) -> None:

@@ -276,7 +276,7 @@ class Queue(TaskSource[Job]):
         return jobs
 
     def _add_in_bulk(self, jobs: list[Job], max_items: int, deadline: float, removes: bool) -> WaitGenerator[bool]:
-        """Append waiting jobs. Return False if the coordinator is from 1.3, or this process cannot unpickle a job."""
+        """Append waiting jobs. Return False if the coordinator lacks `take_batch`, or a job cannot be unpickled."""
         if not supports(self._coordinator, "take_batch"):
             return False
 

@@ -261,7 +261,7 @@ class TaskSource(Primitive, Generic[TaskT]):
         return done
 
     def _finish_tickets(self, tickets: list[str]) -> WaitGenerator[None]:
-        """Like `finish`, for several tasks. A coordinator from 1.3 gets a command for each."""
+        """Like `finish`, for several tasks. A coordinator without `finish_batch` gets a command for each."""
         mailbox = Mailbox.for_handle(self._coordinator)
         for ticket in tickets:
             mailbox.untrack_holding(ticket)

@@ -1,4 +1,4 @@
-"""Read benchmark results of format 2 or earlier, which rayraft 1.x wrote under other names than its reports showed.
+"""Read benchmark results of format 2 or earlier, whose stored names differ from those in reports.
 
 A word has no meaning outside its place: ``callers`` is a section, a scenario of ``peers`` and an option, and a user
 may have given any of the names to a method or a YCSB workload. So the table says where each name is replaced.

@@ -1,4 +1,4 @@
-"""The class of a durable actor's state from 1.3.0, which only the description of its owner names."""
+"""The class of a durable actor's state in format 1, which only the description of its owner names."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Load the bound methods of a durable actor that rayraft 1.3 stored with a copy of their code."""
+"""Load the bound methods of a durable actor that format 1 holds with a copy of their code."""
 
 from __future__ import annotations
 

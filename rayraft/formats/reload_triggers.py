@@ -1,8 +1,8 @@
 """Decide whether a move reloads an object with state hooks, in entries from before `RESHARD_RULES`.
 
 Such an entry reloads the object only for attributes that its methods write. The leader has logged those as
-`ReloadTriggers`, except in 1.1.0, whose nodes read them from the bytecode. A reload can change what later commands do,
-so these answers must not change.
+`ReloadTriggers`, or, if the entry has none, they are read from the bytecode. A reload can change what later commands
+do, so these answers must not change.
 """
 
 from __future__ import annotations

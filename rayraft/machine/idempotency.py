@@ -28,7 +28,7 @@ MAX_OUTCOME_BYTES: Final = 64 << 20  # per scope
 ALL_SLOTS: Final = -2  # the slot of a command without a key, whose repeat may reach any shard
 UNROUTED: Final = -1  # the slot of a command that stays in its shard
 MAX_BATCH_GAP: Final = 1_000  # commands in a row that never ran; a command after more gets a record of its own
-FINGERPRINT_BYTES: Final = 8  # a letter for the type of a user's key follows them, except in records of 1.3.0
+FINGERPRINT_BYTES: Final = 8  # a letter for the type of a user's key follows them, from `KEY_LIFETIME_RULES` on
 RETIRED_KEYS_PER_RECORD: Final = 50  # that a move searches in the same time
 
 _KEY_IN_BATCH = re.compile(r"(.*)\0([1-9][0-9]{0,8})", re.DOTALL)  # see `IdempotencyKey.in_batch`

@@ -466,7 +466,7 @@ class ObjectMachine:
         except Elsewhere:
             for number, call in enumerate(calls):
                 try:
-                    self._check_ownership([call], reads_disk=True)  # a stray key that 1.3 stored can be deleted
+                    self._check_ownership([call], reads_disk=True)  # a stray key in stored data can be deleted
                 except Elsewhere:
                     calls[number] = [REJECTED_CALL, FOREIGN_KEY_REASON]
 

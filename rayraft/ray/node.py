@@ -36,10 +36,10 @@ def in_concurrency_group(threads: str) -> Callable[[Method], Method]:
 
 
 class _RetiredMethods:
-    """Names that the pickled actor class of a running 1.3 group refers to, on `Node` or on ``lifecycle.Lifecycle``.
+    """Names that the pickled actor class of a protocol 16 node refers to, on `Node` or on ``lifecycle.Lifecycle``.
 
     Nothing calls them, but Ray must load that class if such a node crashes before `rayraft restart` has recreated its
-    actor. Delete this class, that alias and `node_actor_class` once `OLDEST_PROTOCOL` excludes 1.3.
+    actor. Delete this class, that alias and `node_actor_class` once `OLDEST_PROTOCOL` exceeds 16.
     """
 
     def _ask(self) -> None: ...

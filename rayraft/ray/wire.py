@@ -1,6 +1,6 @@
 """Encode messages and requests as Ray call arguments, and define the protocol versions.
 
-A release works with the peers of the previous release only. Protocol 16 is that of rayraft 1.3.
+A release works with the peers of the previous release only. `OLDEST_PROTOCOL` is their version.
 
 To extend the protocol, raise `PROTOCOL_VERSION`, check the peer's version before you use the addition, and delete that
 check when `OLDEST_PROTOCOL` reaches it. An addition is one of these:
@@ -8,7 +8,7 @@ check when `OLDEST_PROTOCOL` reaches it. An addition is one of these:
 - A node operation is a method of `NodeService`, called with `rayraft.ray.dispatch.call_node`.
 - A message between nodes is a kind of `rayraft.raft.types.Extension`, with an entry in `Replica.extension_handlers`.
 
-The following encodings reuse a slot that means something else. Peers of 1.3 depend on them. Add no more.
+The following encodings reuse a slot that means something else. Peers of protocol 16 depend on them. Add no more.
 
 | Looks like | Is | Where |
 | --- | --- | --- |

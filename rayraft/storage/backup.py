@@ -45,10 +45,10 @@ class BackupHeader(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     machine: bytes  # the pickled class and its constructor arguments
     rayraft: str  # the version that wrote the backup
     snapshot_bytes: int
-    backup_id: str = ""  # random, and the same in all files of a sharded object's backup; empty up to 1.3
+    backup_id: str = ""  # random, and the same in all files of a sharded object's backup; may be absent
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Omit an empty ID, because a node sends its header to the client, and one of 1.3 rejects unknown fields."""
+        """Omit an empty ID, because a node sends its header to the client, and protocol 16 rejects unknown fields."""
         fields = msgspec.structs.asdict(self)
         if not self.backup_id:
             del fields["backup_id"]

@@ -15,7 +15,7 @@ log = logging.getLogger("rayraft")
 
 
 def returns_inputs(status: Mapping[str, Any]) -> bool:
-    """Return whether a status comes from a coordinator that gives back inputs, which that of 1.3 does not."""
+    """Return whether a status comes from a coordinator that gives back inputs, which a stored class may not do."""
     return "returnable_jobs" in status
 
 
@@ -33,7 +33,7 @@ def check_deletion(
 def warn_of_lost_jobs(name: str, status: Mapping[str, Any], history: Mapping[str, Step], start: int = 0) -> None:
     """Warn if the entries from ``start`` on may have the only copy of a job from `Queue.get`.
 
-    The coordinator has no copy of a job that was removed before its upgrade from 1.3.
+    The coordinator has no copy of a job that was removed before its class began to keep copies.
     """
     finished = {key for key in history if (end := history.get(HOLDING + key)) and end[3] == FINISHED}
     calls = {step[0] for key, step in [*history.items()][start:] if key in finished and step[0].startswith(REMOVAL)}

@@ -34,7 +34,7 @@ def copy_job(request: HoldingRequest, response: list[Any]) -> tuple[str, str, by
 def forward_jobs(coordinator: Handle, destination: str = "") -> WaitGenerator[bool]:
     """Requeue a coordinator's outgoing jobs, or only those for one ``destination``. Those that fail stay.
 
-    Return False if the coordinator is from 1.3, and so keeps no copies. An outage raises nothing, because the caller
+    Return False if the coordinator's stored class keeps no copies. An outage raises nothing, because the caller
     must not repeat the command that has given the jobs back.
     """
     source = _with_new_methods(coordinator)

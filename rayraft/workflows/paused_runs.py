@@ -29,7 +29,7 @@ def reassign_inherited_runs(coordinator: Handle) -> WaitGenerator[None]:
 
 
 def pause_pool(coordinator: Handle, pool: str) -> bool:
-    """Pause the runs of a lost environment. Return False if the coordinator was stored by 1.3, which cannot do that."""
+    """Pause the runs of a lost environment. Return False if the coordinator's stored class cannot do that."""
     if not supports(coordinator, "pause_pool"):
         return False
     coordinator.pause_pool(pool)

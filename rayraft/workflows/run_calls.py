@@ -13,7 +13,7 @@ from rayraft.machine.coordination.runs import DONE
 
 
 def _if_set(flag: bool) -> tuple[bool, ...]:
-    """Omit a last argument that has its default, because a coordinator that was stored by 1.3 does not take it."""
+    """Omit a last argument that has its default, because a coordinator's stored class may not take it."""
     return (True,) if flag else ()
 
 

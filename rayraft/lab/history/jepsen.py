@@ -1,4 +1,4 @@
-"""Convert the events of a Jepsen log or EDN history into operations. See ``docs/contributing/histories.md``."""
+"""Convert the events of a Jepsen log or EDN history into operations. See ``docs/contributing/testing.md``."""
 
 from __future__ import annotations
 

@@ -37,7 +37,7 @@ def content_of(value: Any) -> Any:
 
 
 def content_with_enum_names(value: Any) -> Any:
-    """The `content_of` of rayraft 1.1.0 on a Python that pickles enums by name."""
+    """Like `content_of`, for stored hashes that have enum members by name."""
     return content_of(enum_by_name(value))
 
 

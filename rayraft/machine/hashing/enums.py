@@ -1,7 +1,7 @@
 """Hash enum members by value, however this Python pickles them.
 
-Python 3.11.0 to 3.11.4 pickle members by name, and other versions by value. rayraft 1.1.0 and earlier hashed whichever
-it was, so the hashes that they have stored are in either form.
+Python 3.11.0 to 3.11.4 pickle members by name, and other versions by value. Stored hashes may follow the pickle,
+so they are in either form.
 """
 
 from __future__ import annotations

@@ -35,7 +35,7 @@ class Offer:
 
     @staticmethod
     def _load_tls(values: tuple[tuple[str, Any], ...]) -> Any:
-        """Unpickle a TLS offer from a node of 1.3, whose pickle refers to this method by name."""
+        """Unpickle a TLS offer from a node of protocol 16, whose pickle refers to this method by name."""
         return _made(Offer, dict(values))
 
     def connect(

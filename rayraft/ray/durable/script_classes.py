@@ -27,7 +27,7 @@ _is_collecting: ContextVar[bool] = ContextVar("rayraft_is_collecting_classes", d
 class Identity(NamedTuple):
     """What a state records about a class that it has by value. It is stored as a plain tuple."""
 
-    name: str | None = None  # qualified, such as "Job.State"; None in a state of rayraft 1.3
+    name: str | None = None  # qualified, such as "Job.State"; None in format 1
     is_in_script: bool = False  # of the actor, as opposed to that of a caller
     ray_id: str | None = None  # under which the class arrives in arguments
 

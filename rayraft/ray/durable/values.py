@@ -247,7 +247,7 @@ class Codec:
         substitutes: Loaders = {
             (the_actor.__module__, the_actor.__name__): lambda: actor,
             (Foreign.__module__, Foreign.__name__): open_if_possible,
-            # States of rayraft 1.3 have these names.
+            # States of format 1 have these names.
             (__name__, the_actor.__name__): lambda: actor,
             (__name__, load_reference.__name__): load_reference,
             **loaders,

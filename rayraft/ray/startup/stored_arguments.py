@@ -53,7 +53,7 @@ def _ask_for_changes(
 
 
 def _ask_earlier_node(node: Any, cls: type, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
-    """A node of 1.3 compares every kind of value, so believe it only about scalars."""
+    """A node of protocol 16 compares every kind of value, so believe it only about scalars."""
     changed = result_of(call_node(node, "changed_arguments", pickle_with_visitor((args, kwargs))))
     if isinstance(changed, Exception) or not changed:
         return []

@@ -66,7 +66,7 @@ class Environment:
     def can_replace(self, lost_key: str) -> bool:
         """Return whether this environment may take over the runs of a lost one, because only the import paths differ.
 
-        Keys from 1.3.0 and before have one part, and their runs continue in any environment, as they did then.
+        A stored key of one part does not describe the environment, so its runs continue in any.
         """
         first, _, second = lost_key.partition(KEY_SEPARATOR)
         return not second or second == self._hash_without_import_path(first)

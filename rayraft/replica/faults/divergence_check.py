@@ -46,7 +46,7 @@ MAX_DIGEST_TIME_SHARE = 0.002  # maximum fraction of a node's time spent on dige
 # Maximum fraction of its time that a leader with no headroom to fork pauses for digests triggered by entry count.
 MAX_PAUSED_TIME_SHARE = 0.1
 MUTATING_QUERY_SEARCH_ID = 0  # a pseudo-index that identifies the search for queries that modify the state
-_SAMPLES_TAG = "samples"  # of a message from a node of 1.3 that holds no state digest
+_SAMPLES_TAG = "samples"  # of a message from a node of protocol 16 that holds no state digest
 _NO_DIGEST = b""  # in a report or a result
 
 

@@ -21,7 +21,7 @@ FLAG_LEGACY_KEYS: Final = 16  # the run names its branches like versions that pr
 FLAG_CONCURRENT_MUTATIONS: Final = 32  # the changes may include those of other tasks
 FLAG_SKIP_ARGUMENT_CHECK: Final = 64  # other tasks may have changed the arguments, so a replay ignores their hash
 FLAG_OWNED_CHILDREN: Final = 128  # the history's rules are of at least that generation
-FLAG_STRICT: Final = 256  # the history began after 1.3.0, so its rules are `HistoryRules.is_strict`
+FLAG_STRICT: Final = 256  # the history's rules are `HistoryRules.is_strict`
 FLAG_PLAIN_TREES: Final = 512  # the history hashes the arguments of its steps with ``plain_trees``; see `call_hash`
 
 # Key prefix, followed by the sequence number and key of a completed step that a retry drops.
@@ -34,8 +34,8 @@ UNPOSITIONED_PREFIXES: Final = HOLDING, REUSABLE_STEP_PREFIX, DROPPED_STEP_PREFI
 # The size of a history is that of its entries' data, plus an estimate for each entry's key, call and header.
 HISTORY_WARNING_BYTES, HISTORY_LIMIT_BYTES, ENTRY_OVERHEAD_BYTES = 64 << 20, 256 << 20, 200
 NO_HASH: Final = bytes(8)
-# The hash of the call, the low and high byte of the flags, and the sequence number. Up to 1.3.0, that number filled the
-# last eight bytes.
+# The hash of the call, the low and high byte of the flags, and the sequence number. Without `FLAG_STRICT`, that number
+# may have been packed into the last eight bytes.
 _HEADER: Final = struct.Struct(">8sBB3xI")
 
 

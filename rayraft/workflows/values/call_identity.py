@@ -27,7 +27,7 @@ from rayraft.workflows.values.attributes import attributes_of, has_own_attribute
 
 Convert = Callable[[Any], Any]  # returns what to hash in place of an object
 HASH_BYTES: Final = 8
-# How 1.1.0 and the versions before it hashed calls on a Python that pickles enums by name.
+# For stored hashes of calls that have enum members by name.
 WITH_ENUM_NAMES: Final[tuple[Convert, ...]] = content_with_enum_names, enum_by_name
 # Stored hashes depend on these limits. A larger argument is hashed piece by piece, which needs no copy of it.
 _MAX_TREE_ITEMS, _MAX_TREE_LENGTH = 2_000_000, 64 << 20

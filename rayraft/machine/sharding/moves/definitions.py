@@ -72,7 +72,7 @@ def check_definitions(definitions: Iterable[Definition], names: Mapping[ModuleAn
     """Raise BadCall if a class that came with either shard's code differs here. Libraries may differ by machine."""
     for cls, theirs, is_shipped in definitions:
         is_checked = _is_compared(cls) and (is_shipped or _is_shipped(cls, names))
-        # Logs of 1.1.0 may have hashed an enum member by name, as the default of a field or an argument.
+        # A stored log may have hashed an enum member by name, as the default of a field or an argument.
         if is_checked and theirs not in (class_id(cls), class_id(cls, enum_by_name)):
             raise BadCall(f"one shard stores {theirs}, but another has {class_id(cls)}. {MIXED_CLASSES_ADVICE}")
 
