@@ -1,6 +1,14 @@
 """Training with a parameter server. Each gradient is applied once, although its leader is killed.
 
 Run it with `python examples/parameter_server.py`. It needs NumPy.
+
+A PyTorch model and its optimizer work the same way, as attributes of the class:
+
+- Run the forward and backward passes in the workers, and push CPU tensors. Every replica executes each command and
+  must get the same bits, so use one type of CPU for all nodes.
+- Ray reruns a task whose worker dies. An idempotency key keeps the rerun from pushing its gradient twice.
+- Every node stores each push, and a process's later commands wait for it, so large pushes are slow.
+- Shut down the group before you upgrade PyTorch.
 """
 
 import tempfile

@@ -357,6 +357,7 @@ class Queue(TaskSource[Job]):
         return 0 < self.maxsize <= self.qsize()
 
     def task_done(self) -> None:
+        """Raise `BadCall`. To acknowledge a job, use ``with jobs.take() as job:`` or ``job.done()``."""
         raise BadCall("rayraft.Queue acknowledges each job individually: use `with jobs.take() as job:` or job.done()")
 
 
