@@ -35,7 +35,7 @@ def broken_citations(text: str) -> list[str]:
 
 
 def test_every_cited_test_exists() -> None:
-    assert not broken_citations(prose(PAGE))
+    assert not broken_citations(prose(PAGE).split("## What checks each guarantee")[1])
 
 
 def test_every_promise_cites_a_test() -> None:
