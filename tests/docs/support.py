@@ -1,4 +1,4 @@
-"""The manifests of the deployment pages."""
+"""The files of the deployment recipes."""
 
 from __future__ import annotations
 
@@ -9,9 +9,11 @@ import yaml
 
 from tests.docs.pages import ROOT, blocks
 
-PAGES = ROOT / "docs/operations/deploy.md", ROOT / "docs/reference/clusters/deploy-reference.md"
-FILES = {block.title: block.text for page in PAGES for block in blocks(page) if block.title}
-FILES["raycluster.yaml"] += FILES.pop("raycluster.yaml (continued)")
+PLATFORMS_PAGE = ROOT / "docs/operations/platforms.md"
+RECIPES = ROOT / "examples/deploy"
+FILES = {path.name: path.read_text() for path in sorted(RECIPES.iterdir()) if path.is_file()}
+# The lines that the manual substitutes for the last one of kv.sbatch, by the titles of their blocks.
+SBATCH_ENDINGS = {block.title: block.text for block in blocks(PLATFORMS_PAGE) if block.language == "bash"}
 
 CLUSTER_SPEC_FIELD = {"RayJob": "rayClusterSpec", "RayService": "rayClusterConfig"}
 

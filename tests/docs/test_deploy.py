@@ -1,4 +1,4 @@
-"""The configurations of the deployment pages are valid, and their programs run."""
+"""The configurations in `examples/deploy` are valid, and their programs run."""
 
 from __future__ import annotations
 
@@ -17,8 +17,9 @@ import pytest
 import ray
 import yaml
 
+from tests.docs.pages import ROOT, blocks, links
 from tests.docs.session import run
-from tests.docs.support import FILES, cluster_spec, documents, node_worker_groups
+from tests.docs.support import FILES, PLATFORMS_PAGE, cluster_spec, documents, node_worker_groups
 
 KINDS = ("RayCluster", "RayJob", "RayService")
 
@@ -79,6 +80,70 @@ def test_kuberay_manifest_has_three_labelled_workers_and_declares_their_volume_c
             mounted += [volume["persistentVolumeClaim"]["claimName"]] * group["maxReplicas"]
     for name in mounted:
         assert claims[name]["accessModes"] == ["ReadWriteMany" if mounted.count(name) > 1 else "ReadWriteOnce"]
+
+
+def pods(kind: str) -> list[tuple[dict[str, str], dict[str, Any]]]:
+    """Return the labels and the spec of each pod that KubeRay can create for a manifest."""
+    (manifest,) = documents(kind)
+    cluster = cluster_spec(manifest)
+    found = []
+    for group in cluster["headGroupSpec"], *cluster["workerGroupSpecs"]:
+        labels = {
+            **group["template"].get("metadata", {}).get("labels", {}),
+            **group.get("labels", {}),
+            "ray.io/cluster": manifest["metadata"]["name"],
+            "ray.io/group": group.get("groupName", "headgroup"),
+            "ray.io/node-type": "worker" if "groupName" in group else "head",
+        }
+        found += [(labels, group["template"]["spec"])] * group.get("maxReplicas", 1)
+    return found
+
+
+def selects(selector: dict[str, Any], labels: dict[str, str]) -> bool:
+    return selector["matchLabels"].items() <= labels.items()
+
+
+def test_a_drain_may_evict_one_node_and_one_gateway_but_not_the_head() -> None:
+    budgets = [budget["spec"] for budget in documents("PodDisruptionBudget")]
+    cluster = [labels for labels, _ in pods("RayCluster")]
+    evictions = {}
+    for labels in cluster:
+        (budget,) = [each for each in budgets if selects(each["selector"], labels)]  # two would block every eviction
+        covered = sum(selects(budget["selector"], other) for other in cluster)
+        evictions[labels["ray.io/group"]] = covered - budget["minAvailable"]
+    assert evictions == {"headgroup": 0, "raft-a": 1, "raft-b": 1, "raft-c": 1, "gateway": 1}
+
+
+def test_anti_affinity_separates_only_the_pods_of_one_worker_group() -> None:
+    everything = [pod for kind in KINDS for pod in pods(kind)]
+    separated = [(labels, spec) for labels, spec in everything if "affinity" in spec]
+    assert {labels["ray.io/group"] for labels, _ in separated} == {"gateway", "raft"}
+    for labels, spec in separated:
+        (term,) = spec["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
+        for other, _ in everything:
+            assert selects(term["labelSelector"], other) == (other == labels)
+
+
+@pytest.mark.parametrize("kind", ["RayCluster", "RayJob"])
+def test_the_head_and_the_nodes_get_the_archives_credentials(kind: str) -> None:
+    for labels, spec in pods(kind):
+        if labels["ray.io/group"] != "gateway":
+            (source,) = spec["containers"][0]["envFrom"]
+            assert source["secretRef"]["name"] == "archive-credentials"
+
+
+def test_prometheus_scrapes_every_pod_with_rays_token() -> None:
+    (monitor,) = documents("PodMonitor")
+    (cluster,) = documents("RayCluster")
+    assert all(selects(monitor["spec"]["selector"], labels) for labels, _ in pods("RayCluster"))
+    (endpoint,) = monitor["spec"]["podMetricsEndpoints"]
+    assert endpoint["authorization"]["credentials"] == {"name": cluster["metadata"]["name"], "key": "auth_token"}
+
+
+def test_the_manual_links_to_every_file_and_shows_the_real_main_program() -> None:
+    assert {f"../../examples/deploy/{name}" for name in FILES} <= {*links(PLATFORMS_PAGE)}
+    (shown,) = [block.text for block in blocks(ROOT / "docs/operations/deploy.md") if block.title == "main.py"]
+    assert FILES["main.py"].endswith(shown)
 
 
 def test_cluster_launcher_config_matches_rays_schema() -> None:

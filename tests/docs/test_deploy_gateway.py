@@ -1,4 +1,4 @@
-"""The gateway Service and RayService of the deployment reference fit together, and their programs connect."""
+"""The gateway Service and RayService in `examples/deploy` fit together, and their programs connect."""
 
 from __future__ import annotations
 
@@ -21,15 +21,12 @@ from rayraft.cli import app
 from rayraft.gateway.tokens import CA_FILE_VARIABLE, TOKEN_VARIABLE
 from rayraft.gateway.url import parse_url
 from rayraft.lab.ports import reserve_port
-from tests.docs.pages import ROOT, blocks, commands
+from tests.docs.pages import blocks, commands
 from tests.docs.session import run
-from tests.docs.support import FILES, cluster_spec, documents
+from tests.docs.support import FILES, PLATFORMS_PAGE, cluster_spec, documents
 
 COMMANDS = [
-    command.text
-    for block in blocks(ROOT / "docs/reference/clusters/deploy-reference.md")
-    if block.language == "console"
-    for command in commands(block)
+    command.text for block in blocks(PLATFORMS_PAGE) if block.language == "console" for command in commands(block)
 ]
 (CLUSTER,), (SERVICE,), (RAY_SERVICE,) = map(documents, ("RayCluster", "Service", "RayService"))
 (GATEWAYS,) = [group for group in cluster_spec(CLUSTER)["workerGroupSpecs"] if group["groupName"] == "gateway"]

@@ -93,5 +93,5 @@ def test_cli_json_output_keeps_the_keys_of_older_releases(start_group: Start, tm
 
 def assert_has(new: Any, old: Any, where: str) -> None:
     for name, inner in (old or {}).items():
-        assert name in new, f"programs read {name!r} in the output of `{where}` (docs/reference/compatibility.md)"
+        assert name in new, f"programs read {name!r} in the output of `{where}` (docs/operations/upgrades.md)"
         assert_has(new[name], inner, where)

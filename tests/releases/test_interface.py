@@ -64,7 +64,7 @@ def today() -> Interface:
 
 def test_public_api_differs_from_the_last_release_only_by_the_listed_removals(today: Interface) -> None:
     found = sorted(differences(last_release(), today))
-    assert found == sorted(REMOVED), "a break needs an upgrade step in the changelog (docs/reference/compatibility.md)"
+    assert found == sorted(REMOVED), "a break needs an upgrade step in the changelog (docs/operations/upgrades.md)"
 
 
 # --- what breaks a program --------------------------------------------------------------------------------------------

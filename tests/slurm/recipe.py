@@ -1,4 +1,4 @@
-"""The manual's batch script, and its variants."""
+"""The batch script in `examples/deploy`, and its variants."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The manual's Slurm recipes run as printed. The tests only add writes and reads to the programs."""
+"""The Slurm recipes in `examples/deploy` run as they are. The tests only add writes and reads to the programs."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from tests.docs.support import FILES
+from tests.docs.support import FILES, SBATCH_ENDINGS
 from tests.slurm.cluster import HOME, HOSTS, OTHER_HOSTS, Job, Slurm
 from tests.slurm.recipe import RECIPE, with_last_line
 from tests.support import until
@@ -83,7 +83,7 @@ def test_job_canceled_under_writes_resumes_on_other_hosts(slurm: Slurm) -> None:
 @pytest.mark.soak
 @pytest.mark.usefixtures("light_ray")
 def test_job_on_local_disks_is_restored_from_its_archive_after_the_time_limit(slurm: Slurm) -> None:
-    script = with_last_line(FILES["kv.sbatch (with an archive)"])
+    script = with_last_line(SBATCH_ENDINGS["kv.sbatch (with an archive)"])
     program = slurm.home / "archived.py"
     program.write_text(FILES["archived.py"].replace(SHUTDOWN, WRITE.format(handle="durable")))
     first = slurm.submit(script, HOSTS)
@@ -105,7 +105,7 @@ def test_benchmark_leaves_its_report_and_spares_another_job_on_its_hosts(slurm: 
     neighbor = slurm.submit(RECIPE, HOSTS)
     wait_for_more_writes(neighbor)
 
-    command = FILES["kv.sbatch (benchmark)"].strip() + " --only sequential --seconds 0.2 --records 1000"
+    command = SBATCH_ENDINGS["kv.sbatch (benchmark)"].strip() + " --only sequential --seconds 0.2 --records 1000"
     bench = slurm.submit(with_last_line(command), HOSTS, "--job-name=bench")
     assert bench.wait() == ("COMPLETED", 0)
     assert re.search(r"acknowledged writes lost: 0 of [1-9]", bench.output)

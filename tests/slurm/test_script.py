@@ -1,4 +1,4 @@
-"""How the manual's batch script reacts to failures, on a real Slurm with a stand-in for `ray start`."""
+"""How `kv.sbatch` reacts to failures, on a real Slurm with a stand-in for `ray start`."""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ from rayraft.ray.process.metrics import (
 pytestmark = pytest.mark.long
 
 SCENARIOS = Path(__file__).with_name("scenarios.yml")
-MANUAL = Path(__file__).parents[3] / "docs/reference/clusters/monitoring-reference.md"
+MANUAL = Path(__file__).parents[3] / "docs/operations/monitoring.md"
 PROMTOOL = shutil.which("promtool")
 REPORTED = {
     *GAUGES,
