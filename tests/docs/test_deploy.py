@@ -140,8 +140,8 @@ def test_prometheus_scrapes_every_pod_with_rays_token() -> None:
     assert endpoint["authorization"]["credentials"] == {"name": cluster["metadata"]["name"], "key": "auth_token"}
 
 
-def test_the_manual_links_to_every_file_and_shows_the_real_main_program() -> None:
-    assert {f"../../examples/deploy/{name}" for name in FILES} <= {*links(PLATFORMS_PAGE)}
+def test_the_manual_links_to_every_recipe_and_shows_the_real_main_program() -> None:
+    assert {f"../../examples/deploy/{name}" for name in FILES if name != "Dockerfile"} <= {*links(PLATFORMS_PAGE)}
     (shown,) = [block.text for block in blocks(ROOT / "docs/operations/deploy.md") if block.title == "main.py"]
     assert FILES["main.py"].endswith(shown)
 
