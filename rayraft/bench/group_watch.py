@@ -73,7 +73,7 @@ def end_watch(handle: Any) -> None:
     path = locate_group(before)
     if not watches.kills_nodes:
         path = replace(path, changes=find_changes(before, _look(handle)))
-    watches.paths.append(replace(path, client=_this_machine(), transport=_transport(handle)))
+    watches.paths.append(replace(path, client=client_machine(), transport=_transport(handle)))
 
 
 def locate_group(shards: ReportsByShard) -> CallPath:
@@ -147,7 +147,7 @@ def _look(handle: Any) -> ReportsByShard:
         return {}
 
 
-def _this_machine() -> str:
+def client_machine() -> str:
     """Return the name of this process's machine, or an empty string if it is not in the Ray cluster."""
     with contextlib.suppress(Exception):
         if ray.is_initialized() and not is_ray_client():

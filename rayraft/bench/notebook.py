@@ -35,18 +35,33 @@ def run_benchmark(what: Sequence[Any], options: Mapping[str, Any]) -> Report:
     request = parse_request(what, options)
     for warning in request.plan.option_warnings:  # now, because the report may take minutes
         logging.getLogger("rayraft").warning("warning: %s", warning)
-    report = _run_here(request) if request.machines is None else _run_on_emulated_machines(request, request.machines)
+    command = _describe_call(what, options)
+    if request.machines is None:
+        report = _run_here(request, command)
+    else:
+        report = _run_on_emulated_machines(request, command, request.machines)
     request.outputs.write(report)
     return report
 
 
-def _run_on_emulated_machines(request: Request, count: int) -> Report:
+def _describe_call(what: Sequence[Any], options: Mapping[str, Any]) -> str:
+    """Return the call as Python. The process's own command line says nothing about it, least of all in a notebook."""
+    words = [repr(each) if isinstance(each, str) else f"handle.{each._name}" for each in what]
+    for name, value in options.items():
+        if name == "arguments":  # the user's data, which may be large or private
+            words.append("arguments=...")
+        elif value is not None and (name, value) != ("repeats", 1):
+            words.append(f"{name}={value!r}")
+    return f"rayraft.benchmark({', '.join(words)})"
+
+
+def _run_on_emulated_machines(request: Request, command: str, count: int) -> Report:
     plan = request.plan
     with emulated_machines(plan, count, request.cores) as machines, scratch_directory() as directory:
         if plan.disks.data_dir is None:  # this path is on each machine's own disk
             plan = replace(plan, disks=replace(plan.disks, data_dir=machines.data))
         file = directory / "run.pickle"
-        file.write_bytes(pickle.dumps(replace(request, plan=plan, address=machines.head)))
+        file.write_bytes(pickle.dumps((replace(request, plan=plan, address=machines.head), command)))
         code = f"from {__name__} import run_from_file; run_from_file({str(file)!r})"
         if status := run_on_first_machine(machines, [sys.executable, "-c", code]):
             raise RayraftError(f"the benchmark on the emulated machines exited with status {status}: see its output")
@@ -56,11 +71,12 @@ def _run_on_emulated_machines(request: Request, count: int) -> Report:
 
 def run_from_file(path: str) -> None:
     """Run the benchmark that a file describes, and replace the file with the report. Runs on an emulated machine."""
-    Path(path).write_bytes(pickle.dumps(_run_here(pickle.loads(Path(path).read_bytes()))))
+    Path(path).write_bytes(pickle.dumps(_run_here(*pickle.loads(Path(path).read_bytes()))))
 
 
-def _run_here(request: Request) -> Report:
+def _run_here(request: Request, command: str) -> Report:
     report, sections, address = NotebookReport.of(request.plan), request.sections, request.address
+    report.surroundings["command"] = command
     stage = NotebookProgress() if Console().is_jupyter else ProgressDisplay(Console(stderr=True))
     session = bench_session(address, stage) if request.starts_groups else contextlib.nullcontext()
     with with_archive_store(request.plan, sections, address) as plan, session:

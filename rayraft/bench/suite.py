@@ -11,7 +11,6 @@ from typing import Final
 
 from rich.console import Console
 from rich.markup import escape
-from rich.table import Table
 
 from rayraft.bench.emulated import measured_round_trips
 from rayraft.bench.group_watch import watch_groups
@@ -26,7 +25,6 @@ from rayraft.bench.report.metrics import Unit
 from rayraft.bench.report.paths import CallPath
 from rayraft.bench.report.report import Report
 from rayraft.bench.report.results import Results
-from rayraft.bench.report.sizes import sizes_results
 from rayraft.bench.report.wording import counted
 from rayraft.bench.section_keys import split_size, with_size
 from rayraft.bench.sections.index import CATALOG, SECTIONS, USER_METHODS, sections_using
@@ -131,15 +129,11 @@ def _run_and_print_sections(
     report.surroundings["machines_by_name"] = name_machines()
     if round_trips := measured_round_trips():
         report.surroundings["round_trip_ms"] = round_trips
-    heading = report.heading_table()
-    opens_with_sizes = next(iter(chosen), "") == "curve"  # the answer comes before the description of the run
-    if not opens_with_sizes:
-        console.print(heading)
+    console.print(report.heading_table())
     _print_warnings(console, report.warnings())
     ticks = cpu_ticks()
     try:
         for repeat, name in _iterate_repeats_and_sections([*chosen], repeats, stage):
-            late_heading = heading if opens_with_sizes and not report.repeats else None
             stage.finished_so_far = None
             stage.on_keep = partial(_save_with, save_draft, report, repeat, name)
             try:
@@ -149,11 +143,12 @@ def _run_and_print_sections(
                 report.ended_early = f"in section {name}: {reason}"
                 with contextlib.suppress(OSError):  # the terminal may have hung up
                     if stage.finished_so_far is not None:
-                        _add_and_print(report, repeat, name, stage.finished_so_far, console, late_heading)
+                        _add_and_print(report, repeat, name, stage.finished_so_far, console)
                     stage.print_line(f"The run ended early in section {name}.")
+                    report.print_answer(console)
                 raise
             stage.keep(results)
-            _add_and_print(report, repeat, name, results, console, late_heading)
+            _add_and_print(report, repeat, name, results, console)
     finally:
         plan.shut_down_shared_group()
     _, steal = cpu_ticks().fractions_since(ticks)
@@ -164,6 +159,7 @@ def _run_and_print_sections(
         console.print(f"[yellow]{warning}[/]")
     if repeats > 1:
         console.print(report.medians(console.width))
+    report.print_answer(console)
     return report
 
 
@@ -174,28 +170,17 @@ def _save_with(save_draft: Callable[[Report], None], report: Report, repeat: int
     save_draft(draft)
 
 
-def _add_and_print(
-    report: Report, repeat: int, name: str, results: Results, console: Console, heading: Table | None
-) -> None:
-    """Add a section's results to the report, and print them. A ``heading`` goes between the summary and the details."""
+def _add_and_print(report: Report, repeat: int, name: str, results: Results, console: Console) -> None:
     measures_etcd = not results.is_user_method and split_size(name)[0] in ETCD_SECTIONS
     if measures_etcd and "etcd" in report.surroundings:
         results = replace(results, notes=(*results.notes, f"etcd is version {report.surroundings['etcd']}"))
     report.add(repeat, name, results)
-    sizes = results.details.get("sizes") if name == "curve" else None
-    if sizes:
-        console.print(sizes_results(sizes).table())
-        _print_warnings(console, results.warnings)
-    if heading is not None:
-        console.print(heading)
-    if results.rows or not sizes:
-        console.print(results.table())
+    console.print(results.table())
     for line in dict.fromkeys(map(str, results.groups)):
         console.print(f"[dim]group: {escape(line)}[/]", highlight=False)
     for line in dict.fromkeys(map(str, results.paths)):
         console.print(f"[dim]path: {escape(line)}[/]", highlight=False)
-    if not sizes:
-        _print_warnings(console, results.warnings)
+    _print_warnings(console, results.warnings)
 
 
 def _print_warnings(console: Console, warnings: Iterable[str]) -> None:

@@ -12,7 +12,7 @@ from rayraft.bench.plan import Plan
 from rayraft.bench.report.groups import GroupDescription
 from rayraft.bench.report.html_report import render_page
 from rayraft.bench.report.metrics import duration_metric
-from rayraft.bench.report.overview import median_sizes, overview_results, trends
+from rayraft.bench.report.overview import median_sizes, overview_results
 from rayraft.bench.report.paths import CallPath
 from rayraft.bench.report.plots import OVERVIEW_PLOT, Plot, plot_report
 from rayraft.bench.report.report import plan_settings_as_json
@@ -59,12 +59,12 @@ def sequential(p50: float) -> Results:
 SIZES = (size(1, 0.02, 9000), size(3, 0.04, 6000), size(5, 0.041, 3000))
 
 
-def test_page_and_text_open_with_the_table_of_sizes_and_then_its_plot() -> None:
+def test_page_opens_with_the_table_of_sizes_and_text_ends_with_it() -> None:
     report = report_of(curve(*SIZES))
     page = page_of(report, "curve", OVERVIEW_PLOT)
     marks = (TITLE, "<table", f"plot of {OVERVIEW_PLOT}", "<h2", "plot of curve")
     assert sorted(marks, key=page.index) == [*marks]
-    assert repr(report).lstrip().startswith(TITLE)
+    assert repr(report).index("open-loop puts") < repr(report).index(TITLE)
 
 
 @pytest.mark.long
@@ -87,17 +87,6 @@ def test_sizes_are_medians_of_the_repeats_that_finished_them() -> None:
 def test_run_without_sizes_has_no_overview() -> None:
     assert overview_results([curve()], {}) is None
     assert TITLE not in page_of(report_of(curve()))
-
-
-def test_trends_compare_each_size_with_the_next() -> None:
-    assert [*trends(SIZES)] == [
-        "Latency (p50) rises by 100% from 1 to 3 nodes, and stays about the same from 3 to 5 nodes. With 5 nodes, "
-        "the quorum round trip equals 49% of it, and a sync equals 2% of it.",
-        "Peak throughput falls by 33% from 1 to 3 nodes, and falls by 50% from 3 to 5 nodes.",
-    ]
-    [sentence] = trends([SIZES[0], size(3, None, 10, is_lower_bound=True)])
-    assert "lower bounds" in sentence
-    assert not [*trends(SIZES[:1])]
 
 
 def test_only_the_disturbed_size_is_marked() -> None:

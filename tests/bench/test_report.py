@@ -19,7 +19,8 @@ from rayraft.bench.load.ycsb import key_name
 from rayraft.bench.notebook import NotebookReport
 from rayraft.bench.peers.systems import LoadShape
 from rayraft.bench.plan import Plan
-from rayraft.bench.report.html_report import comparison_results, highlights, render_page, write_report
+from rayraft.bench.report.answer import highlights
+from rayraft.bench.report.html_report import comparison_results, render_page, write_report
 from rayraft.bench.report.metrics import Metric, Unit
 from rayraft.bench.report.plots import Plot, draw_breakdown
 from rayraft.bench.report.report import Report, plan_settings_as_json
@@ -95,9 +96,9 @@ def test_medians_and_comparisons_show_the_names_of_the_metrics(report: Report) -
     assert [change.name for change in comparison.changes] == [*report.figures()]
 
 
-def test_the_html_report_opens_with_the_latency_throughput_plot(report: Report) -> None:
+def test_the_html_report_opens_with_the_answer_and_has_each_plot_in_its_section(report: Report) -> None:
     page = render_page(report, [Plot(name, f"plot of {name}", b"") for name in ("sequential", "curve")])
-    assert page.index('alt="plot of curve"') < page.index("<ul>") < page.index('alt="plot of sequential"')
+    assert page.index("Median latency is") < page.index('<h2 id="sequential">') < page.index("<img")
     assert page.count("<img") == 2
 
 
@@ -105,7 +106,7 @@ def test_report_shows_the_median_of_the_repeats_instead_of_the_last_repeat(repor
     """The sentence on top, the table, and what can be copied have the median of the repeats, not the last one."""
     report.repeats = [{"sequential": everything(speed)["sequential"]} for speed in (1.0, 1.3, 0.7)]
     median, last = (Metric("", one, Unit.SECONDS, False) for one in (latency(0.0012).p50, latency(0.0012 / 0.7).p50))
-    [sentence] = highlights(report.figures())
+    [sentence] = highlights(report.figures(), report.sections)
     fastest = Metric("", latency(0.0012 / 1.3).p50, Unit.SECONDS, False)
     assert f"Median latency is {median} ({fastest} to {last}, n=300) for a put" in sentence
     assert str(median) in text(report.results("sequential").table())
@@ -135,8 +136,7 @@ def test_median_of_repeats_still_shows_errors_that_occurred_in_only_one_repeat()
 
 def test_report_summary_shows_headline_metrics_and_ratios_to_baselines(report: Report) -> None:
     figures = report.figures()
-    found = highlights(figures)
-    assert len(found) == 4
+    found = highlights(figures, report.sections)
     assert found[1] == (
         "Put throughput is 60,000 (54,000 to 66,000) ops/s pipelined from one thread and 90,000 (81,000 to 99,000) "
         "ops/s in batches."

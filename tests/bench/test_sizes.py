@@ -130,15 +130,16 @@ def run_curve(
 
 
 @pytest.mark.parametrize("is_terminal", [False, True])
-def test_each_row_appears_before_the_next_load_and_the_table_precedes_the_details(
+def test_each_row_appears_before_the_next_load_and_the_table_follows_the_details(
     is_terminal: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     printed = io.StringIO()
     monkeypatch.setenv("TERM", "xterm")
     run_curve(monkeypatch, Console(file=printed, force_terminal=is_terminal, width=120), Report.of(Plan()))
-    parts = (TITLE, "50,000/s", "offering to 1", "3 nodes on", "offering to 3", "rayraft bench", "open-loop puts")
+    parts = ("rayraft bench", TITLE, "50,000/s", "offering to 1", "3 nodes on", "offering to 3", "open-loop puts")
     positions = [printed.getvalue().index(part) for part in parts]
     assert positions == sorted(positions)
+    assert TITLE in printed.getvalue().partition("open-loop puts")[2]
     assert " s left" in printed.getvalue()
 
 

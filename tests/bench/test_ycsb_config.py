@@ -43,6 +43,12 @@ def test_workload_file_defaults_match_ycsb_core_workload() -> None:
     assert not config.warnings
 
 
+@pytest.mark.parametrize("name", ["core", "site.ycsb.workloads.CoreWorkload", "com.yahoo.ycsb.workloads.CoreWorkload"])
+def test_core_workload_is_known_by_its_name_in_each_tool(name: str) -> None:
+    config = configure(f"recordcount=100;workload={name};readproportion=0.5;updateproportion=0.5")
+    assert (config.records, config.workload.description, config.warnings) == (100, "50% read, 50% update; uniform", ())
+
+
 def test_overrides_take_precedence_and_proportions_are_normalized() -> None:
     config = configure("readproportion=1;updateproportion=0;target=5", "scanproportion=3f", "target=6", " target = 7")
     assert (config.workload.description, config.target) == ("25% read, 75% scan; uniform", 7)
@@ -55,7 +61,8 @@ def test_overrides_keep_the_defaults_of_a_built_in_workload() -> None:
 
 
 def test_each_unsupported_property_causes_a_warning() -> None:
-    typo, unknown, fixed = configure("recordCount=1;table=t;hdr=1;readallfields=TRUE", "writeallfields=false").warnings
+    text = "recordCount=1;table=t;hdr=1;readallfields=TRUE;fieldcount=2"
+    typo, unknown, fixed = configure(text, "writeallfields=false").warnings
     assert typo == "mine, line 1: property 'recordCount' is not supported and is ignored; did you mean recordcount?"
     assert unknown.endswith("'hdr' is not supported and is ignored")
     assert fixed.startswith("-p: writeallfields=false is not supported")
@@ -79,7 +86,11 @@ def test_each_unsupported_property_causes_a_warning() -> None:
         ("readallfields=yes", "one of true, false"),
         ("workload=site.ycsb.workloads.TimeSeriesWorkload", "the only supported workload class"),
         ("fieldlengthdistribution=histogram", "cannot read hist.txt"),
+        ("workload=sysbench", "CoreWorkload or core"),
         ("Dear reader", "sets no YCSB property"),
+        ("recordCount=5", "sets no YCSB property.*did you mean recordcount"),
+        ("# recordcount=5", "sets no YCSB property"),
+        ("table of contents;readallfields=true", "sets no YCSB property"),
     ],
 )
 def test_invalid_workload_file_is_rejected_with_the_reason(text: str, message: str) -> None:

@@ -1,4 +1,4 @@
-"""Interpret the properties of YCSB's CoreWorkload, from a workload file or from ``-p`` options."""
+"""Interpret the properties of YCSB's CoreWorkload, from a file of YCSB or go-ycsb, or from ``-p`` options."""
 
 from __future__ import annotations
 
@@ -28,6 +28,9 @@ _FIXED_PROPERTIES: Final = {
     "insertstart": ("0", "one client loads all records"),
     "dotransactions": ("true", "the load phase and the run phase both run"),
 }
+# These have no effect on a store without tables or field names, whose values are always verified.
+_IRRELEVANT_PROPERTIES: Final = ("table", "fieldnameprefix", "readallfieldsbyname", "dataintegrity")
+_CORE_WORKLOAD_NAMES: Final = ("CoreWorkload", "core")  # in YCSB, after a Java package, and in go-ycsb
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,22 +78,22 @@ def configure_workloads(chosen: Sequence[Workload | Path], overrides: Iterable[s
             )
             config = replace(config, warnings=(*config.warnings, alone))
         configs.append(config)
-        if reader.known.isdisjoint(in_file):
+        if reader.known.difference(_FIXED_PROPERTIES, _IRRELEVANT_PROPERTIES).isdisjoint(in_file):
+            typos = "".join(f". {warning}" for warning in config.warnings if "did you mean" in warning)
             raise BadConfiguration(
-                f"{one} sets no YCSB property: expected lines such as recordcount=1000 and readproportion=0.5"
+                f"{one} sets no YCSB property that has an effect here: expected lines such as recordcount=1000 and "
+                f"readproportion=0.5{typos}"
             )
     return [replace(config, warnings=(*replaced, *config.warnings)) for config in configs]
 
 
 def _configure(base: Workload, reader: _PropertyReader, *, from_file: bool) -> WorkloadConfig:
-    if reader.text("workload", "CoreWorkload").rpartition(".")[2] != "CoreWorkload":
-        raise reader.invalid("workload", "site.ycsb.workloads.CoreWorkload, the only supported workload class")
+    if reader.text("workload", "CoreWorkload").rpartition(".")[2] not in _CORE_WORKLOAD_NAMES:
+        raise reader.invalid("workload", "site.ycsb.workloads.CoreWorkload or core, the only supported workload class")
     workload = _read_workload(base, reader)
     if from_file or reader.properties:
         workload = replace(workload, description=_describe(workload))
     field_count, field_lengths = reader.integer("fieldcount", 10, 1, 10_000), _read_field_lengths(reader)
-    # These have no effect on a store without tables or field names, whose values are always verified.
-    reader.known.update(("table", "fieldnameprefix", "readallfieldsbyname", "dataintegrity"))
     return WorkloadConfig(
         workload,
         records=reader.integer("recordcount", 0, 0) or None,
@@ -178,7 +181,7 @@ class _PropertyReader:
     """Converts and validates properties, and tracks the keys that were looked up in order to report the others."""
 
     def __init__(self, properties: Mapping[str, Property]) -> None:
-        self.properties, self.known = properties, {*_FIXED_PROPERTIES}
+        self.properties, self.known = properties, {*_FIXED_PROPERTIES, *_IRRELEVANT_PROPERTIES}
 
     def text(self, key: str, default: str) -> str:
         self.known.add(key)

@@ -16,6 +16,7 @@ from rayraft.errors import BadConfiguration
 
 Repeats: TypeAlias = Sequence[Mapping[str, Results]]
 CSV_COLUMNS: Final = ("section", "repeat", "row", "column", "metric", "value", "unit", "samples")
+LOWER_BOUND_WARNING: Final = "This is a lower bound: the load limited it, so the group may be faster."
 MAX_NANOSECONDS: Final = 24 * 3600 * 10**9
 SIGNIFICANT_DIGITS: Final = 3
 
@@ -23,19 +24,23 @@ SIGNIFICANT_DIGITS: Final = 3
 def write_csv(repeats: Repeats, path: Path) -> None:
     """Write one line for each number in the tables of each repeat. A value with too few samples is empty.
 
-    If a group was disturbed, a last column says so on each line of its section.
+    If a group was disturbed or a value is a lower bound, a last column says so on each affected line.
     """
-    is_disturbed = any(results.disturbance for repeat in repeats for results in repeat.values())
+    lines = [*_csv_lines(repeats)]
+    header = [*CSV_COLUMNS, *["warning"] * any(line[-1] for line in lines)]
     path.parent.mkdir(parents=True, exist_ok=True)
     with path.open("w", newline="", encoding="utf-8") as file:
-        writer = csv.writer(file)
-        writer.writerow([*CSV_COLUMNS, *["warning"] * is_disturbed])
-        for number, repeat in enumerate(repeats, 1):
-            for section, results in repeat.items():
-                for row, column, cell in _metrics(results):
-                    name, value = cell.name and f"{section}.{cell.name}", "" if math.isnan(cell.value) else cell.value
-                    line = (section, number, row, column, name, value, cell.unit.value, cell.samples)
-                    writer.writerow([*line, *[results.disturbance] * is_disturbed])
+        csv.writer(file).writerows([header, *(line[: len(header)] for line in lines)])
+
+
+def _csv_lines(repeats: Repeats) -> Iterator[tuple[object, ...]]:
+    for number, repeat in enumerate(repeats, 1):
+        for section, results in repeat.items():
+            for row, column, cell in _metrics(results):
+                name = cell.name and f"{section}.{cell.name}"
+                value = "" if math.isnan(cell.value) else cell.value
+                warning = " ".join(filter(None, (results.disturbance, LOWER_BOUND_WARNING * cell.is_lower_bound)))
+                yield section, number, row, column, name, value, cell.unit.value, cell.samples, warning
 
 
 def _metrics(results: Results) -> Iterator[tuple[str, str, Metric]]:

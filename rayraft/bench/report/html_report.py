@@ -7,7 +7,7 @@ import json
 import re
 import shlex
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from html import escape
 from pathlib import Path
 from string import Template
@@ -15,14 +15,13 @@ from typing import Any, Final
 
 from rayraft.bench.load import baselines
 from rayraft.bench.report.metrics import Series
-from rayraft.bench.report.overview import median_sizes, overview_results, trends
+from rayraft.bench.report.overview import overview_results
 from rayraft.bench.report.plots import OVERVIEW_PLOT, Plot, plot_report
 from rayraft.bench.report.report import Report, without_options
 from rayraft.bench.report.results import Results, Row, as_html, merge_warnings
 from rayraft.bench.report.wording import counted
 from rayraft.bench.section_keys import split_size
 
-LEAD_PLOTS: Final = ("curve", "open-loop")  # without a table of sizes, one of these or else the first plot is on top
 GENERATOR_WARNING: Final = "was the bottleneck"  # part of each warning about a load generator
 GENERATOR_ADVICE: Final = (
     "the benchmark's own callers could not send more at some loads, so the group may be faster than those rows say. To "
@@ -30,31 +29,6 @@ GENERATOR_ADVICE: Final = (
 )
 NUMBER_WITH_UNIT: Final = re.compile(r"(?<=\d) (?=\w)|(?<=≥) ")  # matches the space
 METHOD_OPTIONS: Final = ("seconds", "warmup", "rate", "callers", "seed")  # all that apply to a user's own object
-MAX_HIGHLIGHTS: Final = 4  # not counting the lines that describe the setup
-# Highlights in order of priority. Each entry lists alternatives; the first whose metrics were all measured is used.
-HIGHLIGHT_TEMPLATES: Final[Sequence[Sequence[str]]] = (
-    ("Median latency is {sequential.commit.p50} for a put and {sequential.read.p50} for a linearizable read.",
-     "Median put latency is {breakdown.sequential.p50}."),
-    ("Put throughput is {pipelined.rate} ops/s pipelined from one thread and {batched.rate} ops/s in batches.",
-     "Pipelined puts from one thread reach {pipelined.rate} ops/s.",
-     "Batched puts reach {batched.rate} ops/s."),
-    ("Callers in separate processes reach {peers.processes.rayraft.rate} puts/s, compared with "
-     "{peers.processes.etcd.rate} on etcd. Coroutines that share a handle reach {peers.callers.rayraft.rate}, compared "
-     "with {peers.callers.etcd.rate}.",
-     "Coroutines that share a handle reach {peers.callers.rayraft.rate} puts/s, compared with "
-     "{peers.callers.etcd.rate} on etcd.",
-     "Closed-loop coroutines reach {coroutines.rate} puts/s.",
-     "Closed-loop threads reach {threads.rate} puts/s."),
-    ("Median downtime after the leader is killed is {failover.downtime.p50}.",),
-    ("Linearizable multi-key reads reach {reads.linearizable.batched} keys/s.",),
-    ("Latency stays low up to {open-loop.knee} ops/s.",),
-    ("Acquiring and releasing a lock takes {coordination.lock.p50}, and a change reaches its watcher in "
-    "{coordination.change.p50}.",),
-    ("A restarted node replays {recovery.replay} commands per second.",),
-    ("A snapshot pauses commits for at most {snapshots.pause}.",),
-    ("A put takes {links.links.one.p50} over links and {links.remote_calls_alone.one.p50} over Ray remote calls.",),
-    ("Node memory grows by {memory.growth} in the second half of the run.",),
-)  # fmt: skip
 # The comparison table. Each row maps a peer or baseline to the metric that holds rayraft's ratio to it.
 COMPARISON_METRICS: Final[Mapping[str, Mapping[str, str]]] = {
     "put latency, p50": {
@@ -101,7 +75,7 @@ def render_fragment(report: Report) -> str:
     except ImportError as error:
         drawn, missing = [], f"<p>{escape(str(error))}</p>"
     heading = f'<table class="setting">{_render_rows(report.heading())}</table>'
-    parts = [_render_overview(report, drawn), *_render_warnings(report), heading]
+    parts = [_render_answer(report, drawn), *_render_warnings(report), heading]
     for name in report.sections:
         parts += [f"<h3>{escape(_section_heading(name))}</h3>", _render_section(report, name, drawn)]
     return "".join([*parts, _render_ranges(report), missing])
@@ -116,13 +90,9 @@ def render_page(report: Report, drawn: list[Plot]) -> str:
         ]
         versions += [(name, f"not measured: {why}") for name, why in peers.details.get("left_out", {}).items()]
     network = [f"Network: {text}." for label, text in report.heading() if label == "network"]
-    summary = [*report.describe_groups(str), *network, report.about, *highlights(figures)]
+    summary = [*report.describe_groups(str), *network, report.about]
     about = "".join(f"<li>{escape(line)}</li>" for line in summary)
-    overview = _render_overview(report, drawn)
-    lead = None if overview else min(drawn, key=lambda plot: split_size(plot.name)[0] not in LEAD_PLOTS, default=None)
-    parts = [f"<p>{_render_plot(lead)}</p>" if lead else overview]
-    parts += [*_render_warnings(report), f"<ul>{about}</ul>"]
-    drawn = [plot for plot in drawn if plot is not lead]
+    parts = [_render_answer(report, drawn), *_render_warnings(report), f"<ul>{about}</ul>"]
     if (comparison := comparison_results(figures)).rows:
         parts.append(as_html(comparison.table()))
     for name in report.sections:
@@ -132,7 +102,7 @@ def render_page(report: Report, drawn: list[Plot]) -> str:
         parts += [_render_section(report, name, drawn), _copyable_metrics(report, name, command)]
     parts.append(_render_ranges(report))
     environment = [row for row in report.heading() if row[0] not in ("group", "network")]  # those are at the top
-    return Template(Path(__file__).with_name("report.html").read_text()).substitute(
+    return Template(Path(__file__).with_name("report.html").read_text(encoding="utf-8")).substitute(
         version=escape(str(report.surroundings["rayraft"])),
         body="\n".join(parts),
         settings=_render_rows([*environment, *dict.fromkeys(versions)]),
@@ -140,21 +110,6 @@ def render_page(report: Report, drawn: list[Plot]) -> str:
         plan=escape(json.dumps(_options_in_use(report), indent=2, default=str)),
         json=json.dumps(report.as_json(), default=str).replace("</", "<\\/"),
     )
-
-
-def highlights(figures: Mapping[str, Series]) -> list[str]:
-    """Return the summary sentences for the top of the report, with each metric's median and range over the repeats."""
-
-    def shown(series: Series) -> str:
-        return str(series).replace("/s", "")  # the sentence names the unit
-
-    def filled(text: str) -> str:
-        if any(name not in figures for name in re.findall(r"{(.*?)}", text)):
-            return ""
-        return re.sub(r"{(.*?)}", lambda value: shown(figures[value[1]]), text)
-
-    value = (next(filter(None, map(filled, variants)), "") for variants in HIGHLIGHT_TEMPLATES)
-    return [*filter(None, value)][:MAX_HIGHLIGHTS]
 
 
 def comparison_results(figures: Mapping[str, Series]) -> Results:
@@ -178,7 +133,7 @@ def comparison_results(figures: Mapping[str, Series]) -> Results:
 
 def _section_command(report: Report, section: str) -> str:
     """Return the command that runs only this section with the same options, or else the program that ran it."""
-    if shlex.split(report.surroundings["command"])[1:2] != ["bench"]:
+    if report.surroundings["command"].split()[1:2] != ["bench"]:
         return str(report.surroundings["command"])
     words = without_options(shlex.split(report.surroundings["command"]), "--only", "--json", "--html", "--csv", "--hdr")
     section, nodes = split_size(section)
@@ -210,14 +165,18 @@ def _section_heading(name: str) -> str:
     return section + (f", {counted(nodes, 'node')}" if nodes else "")
 
 
+def _render_answer(report: Report, drawn: Iterable[Plot]) -> str:
+    sentences = "".join(f"<p>{escape(line)}</p>" for line in report.answer())
+    return _render_overview(report, drawn) + sentences
+
+
 def _render_overview(report: Report, drawn: Iterable[Plot]) -> str:
     """Return the table of group sizes with its plot beside it. The styles are inline, as a notebook needs them."""
     overview = overview_results(report.repeats, report.figures())
     if overview is None:
         return ""
-    sentences = "".join(f"<p>{escape(line)}</p>" for line in trends(median_sizes(report.repeats)))
     unbroken = NUMBER_WITH_UNIT.sub("&nbsp;", as_html(overview.table()))  # the cells wrap to leave room for the plot
-    table = f'<div class="overview" style="flex: 1 1 36rem; min-width: 0">{unbroken}{sentences}</div>'
+    table = f'<div class="overview" style="flex: 1 1 36rem; min-width: 0">{unbroken}</div>'
     plots = [f'<div style="flex: 0 1 26rem">{_render_plot(plot)}</div>' for plot in drawn if plot.name == OVERVIEW_PLOT]
     return f'<div style="display: flex; flex-wrap: wrap; gap: 1rem">{table}{"".join(plots)}</div>'
 

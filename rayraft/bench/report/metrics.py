@@ -7,9 +7,9 @@ import functools
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from statistics import median
-from typing import Final
+from typing import Any, Final
 
 from rayraft.bench.report.histogram import Histogram
 from rayraft.lab.stats import min_samples, percentile
@@ -17,6 +17,8 @@ from rayraft.util.console import format_duration, format_rate, format_size
 
 # The percentiles stored for each latency distribution.
 QUANTILES: Final = (0, 1, 5, *range(10, 100, 10), 95, 98, 99, 99.5, 99.9, 99.99, 100)
+
+LOWER_BOUND_MARK: Final = "≥"
 
 
 class Unit(str, enum.Enum):
@@ -53,13 +55,14 @@ class Metric:
     more_is_better: bool
     samples: int | None = None  # for a percentile; its value is NaN if there are too few
     source: Latency | None = field(default=None, compare=False, repr=False)  # the distribution behind a percentile
+    is_lower_bound: bool = False  # the load, and not the group, limited it
 
     def __str__(self) -> str:
-        return self.unit.display(self.value)
+        return f"{LOWER_BOUND_MARK} " * self.is_lower_bound + self.unit.display(self.value)
 
 
-def rate_metric(name: str, per_second: float) -> Metric:
-    return Metric(name, per_second, Unit.PER_SECOND, True)
+def rate_metric(name: str, per_second: float, *, is_lower_bound: bool = False) -> Metric:
+    return Metric(name, per_second, Unit.PER_SECOND, True, is_lower_bound=is_lower_bound)
 
 
 def duration_metric(name: str, duration: float) -> Metric:
@@ -110,6 +113,7 @@ class Series:
     more_is_better: bool
     values: list[float]
     samples: list[int] = field(default_factory=list)  # per repeat; only for a percentile
+    is_lower_bound: bool = False  # in any repeat
 
     @property
     def median(self) -> float:
@@ -117,11 +121,17 @@ class Series:
 
     @property
     def formatted_median(self) -> str:
-        return self.unit.display(self.median)
+        return f"{LOWER_BOUND_MARK} " * self.is_lower_bound + self.unit.display(self.median)
 
     @property
     def sample_note(self) -> str:
         return f"n={sum(self.samples):,}" if self.samples else ""
+
+    def as_json(self) -> dict[str, Any]:
+        saved = asdict(self)
+        if not self.is_lower_bound:
+            del saved["is_lower_bound"]
+        return {**saved, "median": self.median, "min": min(self.values), "max": max(self.values)}
 
     def __str__(self) -> str:
         spread = f"{self.unit.display(min(self.values))} to {self.unit.display(max(self.values))}"

@@ -8,10 +8,12 @@ from itertools import pairwise
 from statistics import median
 from typing import Any, Final, TypeAlias
 
+from rayraft.bench.report.compare import SIGNIFICANCE_LEVEL, min_p_value, min_repeats, p_value
 from rayraft.bench.report.exports import Repeats
+from rayraft.bench.report.host import host_warnings
 from rayraft.bench.report.metrics import Metric, Series, Unit
 from rayraft.bench.report.results import Results, Row
-from rayraft.bench.report.sizes import LOWER_BOUND_MARK, sizes_results
+from rayraft.bench.report.sizes import sizes_results
 from rayraft.bench.report.wording import counted
 from rayraft.bench.section_keys import split_size
 
@@ -19,16 +21,20 @@ Size: TypeAlias = Mapping[str, Any]
 MEASURED_KEYS: Final = ("p50", "p99", "peak", "quorum_round_trip", "sync")
 MAIN_FIGURES: Final = ("p50", "p99", "rate")  # the last part of their names
 MAX_COLUMNS: Final = 6
-SIMILAR_FACTOR: Final = 1.1  # figures within this factor of each other count as about the same
+TREND_SUBJECTS: Final = {"p50": "latency (p50)", "peak": "peak throughput"}
 
 
 def median_sizes(repeats: Repeats) -> list[Size]:
     """Return what the `curve` section measured at each size, as medians. Empty if it did not record that."""
+    return [*map(_median_size, _repeats_by_size(repeats).values())]
+
+
+def _repeats_by_size(repeats: Repeats) -> dict[int, list[Size]]:
     measured: dict[int, list[Size]] = {}
     for curve in (repeat["curve"] for repeat in repeats if "curve" in repeat):
         for size in curve.details.get("sizes", ()):
             measured.setdefault(size["nodes"], []).append(size)
-    return [_median_size(measured[nodes]) for nodes in sorted(measured)]
+    return dict(sorted(measured.items()))
 
 
 def _median_size(repeats: Sequence[Size]) -> Size:
@@ -83,38 +89,49 @@ def _main_figures_by_size(figures: Mapping[str, Series]) -> Results:
     return Results("Main figures by group size", rows, first_header="size")
 
 
-def trends(sizes: Sequence[Size]) -> Iterator[str]:
-    """Yield one sentence on how latency changes from each size to the next, and one on throughput."""
-    if len(sizes) < 2:
+def trends(repeats: Repeats, surroundings: Mapping[str, Any]) -> Iterator[str]:
+    """Yield how latency and throughput change from each size to the next, or else why the run cannot say."""
+    measured = _repeats_by_size(repeats)
+    if len(measured) < 2:
         return
-    if all(size["p50"] for size in sizes):
-        yield f"Latency (p50) {_steps(sizes, 'p50')}.{_latency_parts(sizes[-1])}"
-    if all(size["peak"] for size in sizes):
-        doubt = f" Peaks marked {LOWER_BOUND_MARK} are lower bounds, so the group's own trend may differ."
-        yield f"Peak throughput {_steps(sizes, 'peak')}." + doubt * any(size["is_lower_bound"] for size in sizes)
+    if reason := _why_no_trend(repeats, surroundings):
+        yield f"This run cannot show a trend between the sizes: {reason}."
+    else:
+        for smaller, larger in pairwise(measured):
+            pair = measured[smaller], measured[larger]
+            changes = (f"{words} {_change(*pair, key)}" for key, words in TREND_SUBJECTS.items())
+            yield f"From {smaller} to {larger} nodes, {', and '.join(changes)}."
+    yield from _latency_parts(_median_size(measured[max(measured)]))
 
 
-def _latency_parts(size: Size) -> str:
-    """Return a sentence that puts the measured waits beside the latency, or an empty string without them."""
-    if size["quorum_round_trip"] is None:
-        return ""
+def _why_no_trend(repeats: Repeats, surroundings: Mapping[str, Any]) -> str:
+    if any(host_warnings(surroundings)):
+        return "the machine was busy with other work"
+    if any(repeat["curve"].disturbance for repeat in repeats if "curve" in repeat):
+        return "a group was disturbed"
+    if len(repeats) < min_repeats():
+        return f"it takes {min_repeats()} repeats to tell a change from noise, so add --repeats {min_repeats()}"
+    return ""
+
+
+def _change(smaller: Sequence[Size], larger: Sequence[Size], key: str) -> str:
+    """Describe a change between the repeats of two sizes, by the test that `rayraft bench compare` uses."""
+    if key == "peak" and any(size["is_lower_bound"] for size in (*smaller, *larger)):
+        return "cannot be compared, because a peak is only a lower bound"
+    before = [size[key] for size in smaller if size[key]]
+    after = [size[key] for size in larger if size[key]]
+    if min_p_value(len(before), len(after)) >= SIGNIFICANCE_LEVEL:
+        return "was measured too few times to compare"
+    if p_value(before, after) >= SIGNIFICANCE_LEVEL:
+        return "shows no significant change"
+    change = median(after) / median(before) - 1
+    return f"{'rises' if change > 0 else 'falls'} by {abs(change):.0%}"
+
+
+def _latency_parts(size: Size) -> Iterator[str]:
+    """Yield a sentence that puts the measured waits beside the latency, if there are any."""
+    if size["quorum_round_trip"] is None or not size["p50"]:
+        return
     waits = {"the quorum round trip": size["quorum_round_trip"], "a sync": size["sync"]}
-    shares = [
-        f"{name} equals {seconds / size['p50']:.0%} of it" for name, seconds in waits.items() if seconds is not None
-    ]
-    return f" With {size['nodes']} nodes, {', and '.join(shares)}."
-
-
-def _steps(sizes: Sequence[Size], key: str) -> str:
-    return ", and ".join(
-        f"{_change(larger[key] / smaller[key])} from {smaller['nodes']} to {larger['nodes']} nodes"
-        for smaller, larger in pairwise(sizes)
-    )
-
-
-def _change(factor: float) -> str:
-    if factor > SIMILAR_FACTOR:
-        return f"rises by {factor - 1:.0%}"
-    if factor < 1 / SIMILAR_FACTOR:
-        return f"falls by {1 - factor:.0%}"
-    return "stays about the same"
+    shares = [f"{name} equals {seconds / size['p50']:.0%}" for name, seconds in waits.items() if seconds is not None]
+    yield f"With {size['nodes']} nodes, {' and '.join(shares)} of a put's median latency."

@@ -13,14 +13,16 @@ from typing import Any, Final
 from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
+from rich.text import Text
 
 from rayraft.bench.plan import Plan
+from rayraft.bench.report.answer import highlights, lost_writes
 from rayraft.bench.report.compare import Comparison, compare
-from rayraft.bench.report.exports import write_csv, write_histogram_logs
+from rayraft.bench.report.exports import LOWER_BOUND_WARNING, write_csv, write_histogram_logs
 from rayraft.bench.report.groups import GroupDescription, distinct
 from rayraft.bench.report.host import describe_ray_machines, host_warnings, steal_warning
 from rayraft.bench.report.metrics import Series
-from rayraft.bench.report.overview import overview_results
+from rayraft.bench.report.overview import overview_results, trends
 from rayraft.bench.report.paths import disturbances
 from rayraft.bench.report.results import TEXT_WIDTH, Results, as_text, merge_warnings
 from rayraft.bench.report.wording import counted
@@ -53,7 +55,8 @@ class Report:
         """Return one row per metric with its median over the repeats, suitable for ``pandas.DataFrame``.
 
         ``section`` and ``figure`` are the two parts of a metric's name, such as ``failover`` and ``downtime.p50``. A
-        row has a ``warning`` if its group lost a node or changed its leader during the measurement.
+        row has a ``warning`` if its group lost a node or changed its leader during the measurement, or if the
+        value is only a lower bound.
         """
         return [
             {
@@ -64,7 +67,7 @@ class Report:
                 "max": max(series.values),
                 "unit": series.unit.value,
                 "samples": sum(series.samples) or None,
-                **self._disturbance_of(name),
+                **self._warning_of(name, series),
             }
             for name, series in self.figures().items()
         ]
@@ -88,8 +91,6 @@ class Report:
         return compare(before.as_json() if isinstance(before, Report) else before, self.as_json())
 
     def print(self, console: Console) -> None:
-        if overview := overview_results(self.repeats, self.figures()):
-            console.print(overview.table())
         console.print(self.heading_table())
         for warning in self.warnings():
             console.print(f"[yellow]{escape(warning)}[/]", highlight=False)
@@ -99,11 +100,30 @@ class Report:
                 console.print(f"[dim]path: {escape(line)}[/]", highlight=False)
         if len(self.repeats) > 1:
             console.print(self.medians(console.width))
+        self.print_answer(console)
 
     def __repr__(self) -> str:
         return as_text(self.print)
 
     # --- internals ----------------------------------------------------------------------------------------------------
+
+    def answer(self) -> list[str]:
+        """Return the sentences that sum up the run. Figures are medians, with their ranges over the repeats."""
+        main_figures = highlights(self.figures(), self.sections)
+        return [*trends(self.repeats, self.surroundings), *main_figures, *lost_writes(self.repeats)]
+
+    def print_answer(self, console: Console) -> None:
+        """Print the table of group sizes and the `answer`. They go last, because a terminal shows the end."""
+        if not self.repeats:
+            return
+        console.print()
+        if overview := overview_results(self.repeats, self.figures()):
+            console.print(overview.table())
+        console.print("[bold]Summary[/]")
+        for line in self.answer():
+            console.print(Text(line))
+        if warnings := [*self.warnings()]:
+            console.print(Text(f"Also read the {counted(len(warnings), 'warning')} above.", "yellow"))
 
     @property
     def sections(self) -> dict[str, Results]:
@@ -117,10 +137,12 @@ class Report:
     def _section_results_per_repeat(self, section: str) -> list[Results]:
         return [repeat[section] for repeat in self.repeats if section in repeat]
 
-    def _disturbance_of(self, figure: str) -> dict[str, str]:
-        """Return the extra key of a figure whose section had a disturbed group in any repeat."""
+    def _warning_of(self, figure: str, series: Series) -> dict[str, str]:
+        """Return the extra key of a figure that was a lower bound, or had a disturbed group, in any repeat."""
         repeats = self._section_results_per_repeat(figure.partition(".")[0])
         messages = disturbances(path for one in repeats for path in one.paths)
+        if series.is_lower_bound:
+            messages.append(LOWER_BOUND_WARNING)
         return {"warning": " ".join(messages)} if messages else {}
 
     def add(self, repeat: int, name: str, found: Results) -> None:
@@ -131,7 +153,7 @@ class Report:
     @property
     def broken(self) -> list[str]:
         """The sections where any repeat lost or corrupted an acknowledged write, or returned a stale read."""
-        return [name for name in self.sections if not all(one.intact for one in self._section_results_per_repeat(name))]
+        return [name for name in self.sections if any(one.is_broken for one in self._section_results_per_repeat(name))]
 
     @property
     def complaint(self) -> str:
@@ -170,14 +192,12 @@ class Report:
                     series.setdefault(name, Series(figure.unit, figure.more_is_better, [])).values.append(figure.value)
                     if figure.samples is not None:
                         series[name].samples.append(figure.samples)
+                    if figure.is_lower_bound:
+                        series[name] = replace(series[name], is_lower_bound=True)
         return series
 
     def as_json(self) -> dict[str, Any]:
-        figures = {
-            name: {**asdict(series), "median": series.median, "min": min(series.values), "max": max(series.values)}
-            | self._disturbance_of(name)
-            for name, series in self.figures().items()
-        }
+        figures = {name: series.as_json() | self._warning_of(name, series) for name, series in self.figures().items()}
         repeats = [{name: section.as_json() for name, section in repeat.items()} for repeat in self.repeats]
         return {
             "format": JSON_FORMAT_VERSION,

@@ -49,11 +49,15 @@ class Results:
     first_header: str = ""  # header of the first column
     hidden: Sequence[Metric] = ()  # named metrics that are left out of the table
     details: dict[str, Any] = field(default_factory=dict)  # raw measurements for the JSON
-    intact: bool = True  # False if the section detected a lost write
+    intact: bool | None = None  # False if the section detected a lost write, and None if it did not check
     warnings: Sequence[str] = ()  # reasons to doubt these results
     period: tuple[float, float] = field(default=(0.0, 0.0), compare=False)  # start and end, since the epoch
     groups: Sequence[GroupDescription] = ()  # the groups that were measured
     paths: Sequence[CallPath] = ()  # their machines, and what happened to them
+
+    @property
+    def is_broken(self) -> bool:
+        return self.intact is not None and not self.intact
 
     @property
     def disturbance(self) -> str:
@@ -88,7 +92,8 @@ class Results:
 
     def as_json(self) -> dict[str, Any]:
         details = _nan_to_none(asdict(replace(self, rows=(), hidden=(), groups=(), paths=()))["details"])
-        return {**details, "intact": self.intact, "warnings": [*self.warnings], "paths": [*map(asdict, self.paths)]}
+        paths = [*map(asdict, self.paths)]
+        return {**details, "intact": not self.is_broken, "warnings": [*self.warnings], "paths": paths}
 
     def table(self) -> Table:
         counts = [_sample_counts(row) for row in self.rows]

@@ -7,15 +7,15 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from rayraft.bench.report.curve_plot import describe_size
-from rayraft.bench.report.metrics import Metric, duration_metric, rate_metric
+from rayraft.bench.report.metrics import LOWER_BOUND_MARK, Metric, duration_metric, rate_metric
 from rayraft.bench.report.results import Results, Row
 
 TITLE: Final = "Latency and throughput by group size"
-LOWER_BOUND_MARK: Final = "≥"
 GIVEN_RATE_LIMIT: Final = "the given --rate"
 LEGEND: Final = (
     "p50, p99: the time for one caller to commit one put (median and 99th percentile)",
-    "peak: the most puts per second that the group committed, with many calls in flight",
+    "peak: the most puts per second that the group committed, from processes that each pipeline --outstanding puts",
+    "Callers that wait for each reply reach a fraction of the peak. To measure them, run `--only workers`.",
     "quorum round trip: network time from the leader to a majority and back; sync: one flush of the leader's log",
 )
 
@@ -26,11 +26,10 @@ def sizes_results(sizes: Sequence[Mapping[str, Any]]) -> Results:
 
 
 def _row(size: Mapping[str, Any]) -> Row:
-    peak = rate_metric("", size["peak"])
     cells: dict[str, Metric | str] = {
         "p50": _duration(size["p50"]),
         "p99": _duration(size["p99"]),
-        "peak": f"{LOWER_BOUND_MARK} {peak}" if size["is_lower_bound"] else peak,
+        "peak": rate_metric("", size["peak"], is_lower_bound=size["is_lower_bound"]),
         "limited by": size["limit"],
         "leader on": size["leader"],
         "quorum round trip": _duration(size["quorum_round_trip"]),

@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from rayraft.bench.report.metrics import Unit
+from rayraft.bench.report.metrics import LOWER_BOUND_MARK, Unit
 from rayraft.bench.report.overview import Size
-from rayraft.bench.report.sizes import LOWER_BOUND_MARK
 from rayraft.lab.plot_style import (
     LATENCY_COLOR,
     TEXT_COLOR,
@@ -30,7 +29,8 @@ def draw_sizes(sizes: Sequence[Size]) -> bytes:
     """Return a PNG with the peak throughput above one caller's latency. Both axes start at zero."""
     drawing = new_figure(WIDTH, HEIGHT)
     throughput, latency = drawing.subplots(2, 1, sharex=True)
-    _draw_line(throughput, sizes, "peak", Unit.PER_SECOND, "o-", THROUGHPUT_COLOR, 6)
+    peak_style = "o" if any(size["is_lower_bound"] for size in sizes) else "o-"  # a line would suggest a trend
+    _draw_line(throughput, sizes, "peak", Unit.PER_SECOND, peak_style, THROUGHPUT_COLOR, 6)
     _draw_line(latency, sizes, "p99", Unit.SECONDS, "^:", TEXT_COLOR, 6)
     _draw_line(latency, sizes, "p50", Unit.SECONDS, "o-", LATENCY_COLOR, -13)
     _finish_panel(throughput, "Peak throughput: higher is better", Unit.PER_SECOND)

@@ -30,7 +30,8 @@ ETCD_CONNECTIONS: Final = 8
 # For the estimate of the time left.
 USUAL_POINTS: Final = 14
 USUAL_PEAK_ROUNDS: Final = 2
-USUAL_SETUP_SECONDS: Final = 20.0
+USUAL_SETUP_SECONDS: Final = 12.0
+USUAL_SECONDS_PER_RECORD: Final = 0.0002  # for all the passes that load the records and read them back
 OpenLoop: TypeAlias = Callable[[float, float, Phase], CallStats]  # takes the rate and the duration
 
 
@@ -71,10 +72,12 @@ class Comparison:
         self._started: list[PeerSystem] = []
         self._left_out = {} if plan.settings.fsync else {ETCD: "it always runs with fsync"}
         self._intact = True
+        self._is_checked = False  # whether the puts of the latest size have been read back
 
     def measure(self, plan: Plan) -> None:
         """Measure a group of ``plan.nodes``. With a given rate, the group gets no heavier load than that."""
         stage = self._stage
+        self._is_checked = False
         with plan.preloaded_group(stage) as target:
             summary = measure_one_caller(plan, stage, target)
             if not plan.rate:
@@ -87,6 +90,7 @@ class Comparison:
                 self._add_size(replace(summary, peak=measured["rayraft"][0].achieved))
             stage.keep(self.results())
             self._intact &= target.verify().intact
+            self._is_checked = True
             stage.keep(self.results())
 
     def results(self) -> Results:
@@ -94,7 +98,8 @@ class Comparison:
         results = curve_results(self._plan.put_value_bytes, _seconds_per_point(self._plan), [*self._curves], peers)
         hidden = [*results.hidden, *(metric for size in self._sizes for metric in _size_metrics(size))]
         details = {"sizes": [*map(asdict, self._sizes)], **results.details}
-        return replace(results, hidden=hidden, details=details, intact=self._intact)
+        intact = None if self._intact and not self._is_checked else self._intact
+        return replace(results, hidden=hidden, details=details, intact=intact)
 
     def _add_size(self, summary: SizeSummary) -> None:
         self._sizes.append(summary)
@@ -117,7 +122,7 @@ def _size_metrics(size: SizeSummary) -> Iterator[Metric]:
     for name, percentile, seconds in (("p50", 50, size.p50), ("p99", 99, size.p99)):
         if seconds is not None:
             yield percentile_metric(f"sizes.{size.nodes}.{name}", seconds, percentile, size.puts)
-    yield rate_metric(f"sizes.{size.nodes}.peak", size.peak)
+    yield rate_metric(f"sizes.{size.nodes}.peak", size.peak, is_lower_bound=size.is_lower_bound)
 
 
 def _expected_seconds_per_size(plan: Plan) -> float:
@@ -126,7 +131,8 @@ def _expected_seconds_per_size(plan: Plan) -> float:
     points = systems * (1 if plan.rate else USUAL_POINTS)
     rounds = 0 if plan.rate else USUAL_PEAK_ROUNDS
     loads = plan.seconds * (MIN_LATENCY_FRACTION + rounds * ROUND_FRACTION) + points * _seconds_per_point(plan)
-    return USUAL_SETUP_SECONDS + loads + plan.warmup * (1 + rounds + points)
+    setup = USUAL_SETUP_SECONDS + USUAL_SECONDS_PER_RECORD * plan.record_count
+    return setup + loads + plan.warmup * (1 + rounds + points)
 
 
 def _open_loops(plan: Plan, target: GroupUnderTest, peers: Systems) -> dict[str, OpenLoop]:
@@ -190,7 +196,9 @@ def curve_results(size: int, seconds: float, curves: Sequence[Curve], peers: Sys
             cells = {"achieved": rate_metric(f"{name}.rate", point.achieved), **point.latency.compact_cells(name)}
             marks = ", saturated" * point.saturated + " *" * is_generator_limited(asdict(point))
             rows.append(Row(f"  {format_rate(point.offered)}{marks}", {**cells, **point.problem_cells()}))
-        peaks.append(rate_metric(f"{one.system}.{one.nodes}.peak", max(point.achieved for point in one.points)))
+        best = max(one.points, key=lambda point: point.achieved)
+        is_limited = is_generator_limited(asdict(best)) or not one.points[-1].saturated
+        peaks.append(rate_metric(f"{one.system}.{one.nodes}.peak", best.achieved, is_lower_bound=is_limited))
     notes = (
         *OPEN_LOOP_FOOTNOTES,
         f"each rate is offered for {seconds:g} s; saturated: the system fell behind, or over 1% of the calls failed",

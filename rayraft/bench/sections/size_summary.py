@@ -9,7 +9,8 @@ from dataclasses import dataclass, field, replace
 from statistics import median
 from typing import Any, Final
 
-from rayraft.bench.leader_placement import client_address, usable_machines
+from rayraft.bench.group_watch import client_machine
+from rayraft.bench.leader_placement import usable_machines
 from rayraft.bench.load.bottleneck import check_errors
 from rayraft.bench.load.caller_processes import timed_put
 from rayraft.bench.load.limits import find_limit
@@ -56,7 +57,7 @@ def measure_one_caller(plan: Plan, stage: ProgressDisplay, target: GroupUnderTes
     """Return a summary that lacks the peak."""
     size = counted(plan.nodes, "node")
     leader, _ = target.handle.cluster.leader_report()
-    address = next((machine.address for machine in usable_machines() if machine.is_at(leader.home)), "")
+    machine = next((machine for machine in usable_machines() if machine.is_at(leader.home)), None)
     traces: list[Trace] = []
     with stage.phase(f"{size}: latency of one caller") as phase:
         traced = replace(target, handle=target.handle.options(trace=traces.append))
@@ -71,8 +72,9 @@ def measure_one_caller(plan: Plan, stage: ProgressDisplay, target: GroupUnderTes
         p99=None if math.isnan(latency.p99) else latency.p99,
         puts=latency.count,
         leader=leader.home.value or leader.host,
-        leader_address=address,
-        leader_is_with_client=address == client_address(),
+        leader_address=machine.address if machine else "",
+        # By name, as in the report's paths. Machines that are named by labels can share an address.
+        leader_is_with_client=machine is not None and machine.name == client_machine(),
         quorum_round_trip=_median_span(trace.follower.link for trace in traces if trace.follower),
         sync=_median_span(trace.sync for trace in traces if plan.settings.fsync),
     )

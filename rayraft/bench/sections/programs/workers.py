@@ -163,7 +163,7 @@ def _add_disk_comparison(
             f"long rounds: {plan.seconds:g} s each, alternating after the other systems have stopped",
         ],
         details={**results.details, "disk_rounds": rates},
-        intact=results.intact and callers.is_intact() and on_disk.is_intact(),
+        intact=not results.is_broken and callers.is_intact() and on_disk.is_intact(),
     )
 
 

@@ -25,5 +25,5 @@ def durable(plan: Plan, stage: ProgressDisplay) -> Results:
     rows = [row for part in parts for row in part.rows]
     notes = [*parts[0].notes, *(note for part in parts[1:] if not part.rows for note in part.notes)]
     rounds = {name: values for part in parts for name, values in part.details.get("rounds", {}).items()}
-    is_intact = all(part.intact for part in parts)
+    is_intact = not any(part.is_broken for part in parts)
     return Results("A durable actor", rows, notes, details={"rounds": rounds}, intact=is_intact)
