@@ -40,7 +40,7 @@ HIGHLIGHT_TEMPLATES: Final[Sequence[Sequence[str]]] = (
 
 
 def highlights(figures: Mapping[str, Series], sections: Mapping[str, Results]) -> list[str]:
-    """Return the main figures of every section that the table of group sizes does not cover."""
+    """Return each section's main latency and throughput, unless the table of group sizes has them."""
     user_methods = {name for name, results in sections.items() if results.is_user_method}
     built_in = {name for name in figures if name.partition(".")[0] not in user_methods}
     sentences = []
@@ -74,12 +74,14 @@ def _main_metrics(section: str, results: Results, own: Mapping[str, Series]) -> 
             "fixed.rate": "in an open loop",
         }
     if section == "processes":
-        return dict(map(_process_load, results.details["rows"]))
+        return dict(map(_process_load, results.details.get("rows", ())))
     if section == "ycsb":
-        return {f"{workload}.rate": f"for workload {workload}" for workload in results.details["rows"]}
-    latencies = [name for name, series in own.items() if series.unit is Unit.SECONDS]
-    rates = [name for name, series in own.items() if series.unit is Unit.PER_SECOND]
-    return {name: f"for {name}" for name in [*latencies[:1], *rates[:1]] or [*own][:1]}
+        return {f"{workload}.rate": f"for workload {workload}" for workload in results.details.get("rows", ())}
+    if section == "sharding":
+        return {name: f"puts on {name.partition('.')[0]} machines" for name in own if name.endswith(".puts")}
+    latencies = [name for name in own if name.endswith("p50") and own[name].unit is Unit.SECONDS]
+    rates = [name for name in own if name.endswith(("rate", "fill")) and own[name].unit is Unit.PER_SECOND]
+    return {name: f"for {section}.{name}" for name in (*latencies[:1], *rates[:1])}
 
 
 def _process_load(row: Any) -> tuple[str, str]:
