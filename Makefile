@@ -114,9 +114,13 @@ soak-bench: $(STAMP)
 		--kills 1 --recovery-commands 100 --archive-gb 0.001 --archive-records 100 --runs 5 --disk-gb 0.002
 	$(BIN)/rayraft bench --only network,locality --machines 4 --delay-ms 5 --seconds 0.3 --records 1000
 
+# The lower bounds in pyproject.toml, from the dependencies up to the extra tls, as pins.
+LOWER_BOUNDS = $(shell sed -nE '/^dependencies/,/^tls/ s/^[^"]*"([a-z0-9-]+)>=([0-9.]+).*/\1==\2/p' pyproject.toml)
+
 # The oldest and newest supported versions. Both Python versions must be installed.
 test-range:
-	$(MAKE) test VENV=.venv-oldest PYTHON=python3.10 PINS='ray==2.54.0'
+	$(MAKE) test VENV=.venv-oldest PYTHON=python3.10 PINS='$(LOWER_BOUNDS)'
+	.venv-oldest/bin/python -m pytest $(PYTEST_FLAGS) tests/ray/durable/test_on_ray.py::test_a_synchronous_actor
 	$(MAKE) test VENV=.venv-newest PYTHON=python3.14
 
 # Regenerates the reference pages, then builds the site.

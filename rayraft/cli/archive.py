@@ -27,6 +27,7 @@ from rayraft.cli.common import (
     JsonFlag,
     RayAddressOption,
     command,
+    echo,
     fail,
     print_json,
     stdout_console,
@@ -118,7 +119,7 @@ def flush(
         cluster = find_object(name)
         started = time.time()
         cluster.flush_archive(timeout)
-    typer.echo(f"{name} has archived every command acknowledged before {format_time(started)}")
+    echo(f"{name} has archived every command acknowledged before {format_time(started)}")
 
 
 def _count(number: int, noun: str) -> str:

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import typer
-from rich.markup import escape
 
 from rayraft.archive.options import Archive
 from rayraft.archive.restore_time import parse_restore_time
@@ -23,6 +22,7 @@ from rayraft.cli.common import (
     ReplayCheckOption,
     add_cwd_to_path,
     command,
+    echo,
     find_class,
     flag,
     plural,
@@ -38,7 +38,7 @@ from rayraft.ray.sharding.object_cluster import find_object
 from rayraft.ray.startup.restore import restore as restore_group
 from rayraft.sharding.handle import ShardedHandle
 from rayraft.storage.backup import BackupHeader, verify_backup
-from rayraft.util.console import format_size
+from rayraft.util.console import format_size, plain
 
 BackupFileArgument = Annotated[
     str, typer.Argument(metavar="FILE", help="Path of the backup on this machine, or an s3://, gs:// or az:// URL.")
@@ -184,9 +184,9 @@ def restore(
         found = handle.cluster.found
         handle.close()
     size = plural(nodes, "node") if groups == 1 else f"{groups} shards of {plural(nodes, 'node')} each"
-    typer.echo(f"{name} is running with {size}, restored from {file}{_restored_until(found, restore_at)}")
+    echo(f"{name} is running with {size}, restored from {file}{_restored_until(found, restore_at)}")
     if new_archive is not None:
-        typer.echo(f"{name} archives to {new_archive.url}")
+        echo(f"{name} archives to {new_archive.url}")
 
 
 def _new_archive(url: str | None, retention_days: float | None) -> Archive | None:
@@ -233,5 +233,5 @@ def _print_summary(file: str, header: BackupHeader, as_json: bool) -> None:
         return
     summary["bytes"] = format_size(header.snapshot_bytes)
     for label, value in summary.items():
-        stdout_console.print(f"[dim]{label:>10}[/]  {escape(str(value))}")
+        stdout_console.print(plain(f"{label:>10} ", "dim"), plain(str(value)))
     stdout_console.print("[green]The backup is intact: all checksums match.[/]")

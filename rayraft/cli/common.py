@@ -18,17 +18,15 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Annotated, Any, Final, Literal, NoReturn, TypeVar, cast
 
 import typer
-from rich.console import Console
-from rich.markup import escape
-from rich.text import Text
 from typer.core import TyperCommand
 
 import rayraft
 from rayraft.cli.stdout import print_data, reserve_stdout
 from rayraft.errors import BadConfiguration, RayraftError
 from rayraft.machine.user_class import unwrap_user_class
-from rayraft.util.console import make_console, make_table
+from rayraft.util.console import TextConsole, make_console, make_table, plain
 from rayraft.util.parameters import OPTION_VALUE
+from rayraft.util.text import printable_lines
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -51,8 +49,8 @@ app = typer.Typer(
     pretty_exceptions_show_locals=False,
     add_completion=False,
 )
-stderr_console = Console(stderr=True, highlight=False, soft_wrap=True)
-stdout_console = Console(highlight=False, soft_wrap=True)
+stderr_console = TextConsole(stderr=True, highlight=False, soft_wrap=True)
+stdout_console = TextConsole(highlight=False, soft_wrap=True)
 
 
 def command(
@@ -200,13 +198,22 @@ def print_json(value: Any, *, indent: int | None = 2) -> None:
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     output = make_table("", *columns)
     for row in rows:
-        output.add_row(*(Text("\n".join(map(printable, str(cell).split("\n")))) for cell in row))
+        output.add_row(*(plain(str(cell)) for cell in row))
     make_console().print(output)
 
 
-def printable(text: str) -> str:
-    """Escape the characters that a terminal would act on or hide, such as control and bidirectional characters."""
-    return text if text.isprintable() else "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
+def echo(message: object, *, err: bool = False) -> None:
+    """Print a message for people as it is, except that control characters are escaped."""
+    typer.echo(printable_lines(str(message)), err=err)
+
+
+def warn(message: str, *, err: bool = True) -> None:
+    console = stderr_console if err else stdout_console
+    console.print(plain("warning:", "yellow"), plain(message))
+
+
+def print_error(message: str) -> None:
+    stderr_console.print(plain("error:", "bold red"), plain(message))
 
 
 def format_time(at: float) -> str:
@@ -219,7 +226,7 @@ def plural(count: int, noun: str) -> str:
 
 def fail(message: str, code: int = 1) -> NoReturn:
     """Print an error message and exit with ``code``."""
-    stderr_console.print(f"[bold red]error:[/] {escape(message)}")
+    print_error(message)
     raise typer.Exit(code) from None
 
 
@@ -266,9 +273,18 @@ def _format_error_for_cli(message: str, options: Collection[str]) -> str:
         name = option_name("token_file" if match[1] == "token" else match[1].removesuffix("_s"))
         return name if name in map(option_name, options) else match[0]
 
-    return re.sub(
-        r"(?:\bray\.init\(|\bhandle\.options\()?\b(\w+)=(?:True|\.\.\.)\)?", option, " ".join(message.split())
-    )
+    line = " ".join(filter(None, map(str.strip, message.split("\n"))))
+    return re.sub(r"(?:\bray\.init\(|\bhandle\.options\()?\b(\w+)=(?:True|\.\.\.)\)?", option, line)
+
+
+class _EchoHandler(logging.Handler):
+    """Prints log records to standard error. They can quote stored data."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        try:
+            echo(self.format(record), err=True)
+        except Exception:  # as for any handler, a closed stream must not fail the code that logs
+            self.handleError(record)
 
 
 def _print_version(requested: bool) -> None:
@@ -291,8 +307,8 @@ def main(
     ] = False,
 ) -> None:
     log = logging.getLogger("rayraft")
-    if not log.hasHandlers() and logging.lastResort is not None:  # show warnings only
-        log.addHandler(logging.lastResort)
+    if not log.hasHandlers():
+        log.addHandler(_EchoHandler(logging.WARNING))
     if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         signal.signal(signal.SIGTERM, _exit_on_signal)
 

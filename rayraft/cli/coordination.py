@@ -12,6 +12,7 @@ from rayraft.cli.common import (
     JsonFlag,
     RayAddressOption,
     command,
+    echo,
     fail,
     flag,
     print_json,
@@ -85,7 +86,7 @@ def locks(
     if as_json:
         print_json(primitives)
     elif not primitives:
-        typer.echo(f"{handle.name} has no locks, queues or other primitives in use")
+        echo(f"{handle.name} has no locks, queues or other primitives in use")
     else:
         rows = [_coordination_primitive_row(path, state) for path, state in primitives.items()]
         print_table(("kind", "name", "state"), rows)

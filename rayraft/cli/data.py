@@ -24,6 +24,7 @@ from rayraft.cli.common import (
     RayAddressOption,
     add_cwd_to_path,
     command,
+    echo,
     fail,
     flag,
     plural,
@@ -234,7 +235,7 @@ def scan(
             printed, start = printed + len(page), page[-1][0]
         if printed == limit and _invoke_method(handle, "scan", prefix, 1, start):
             resume = shlex.quote(f"--start={start}")
-            typer.echo(f"stopped after {plural(printed, 'key')}, but there are more: continue with {resume}", err=True)
+            echo(f"stopped after {plural(printed, 'key')}, but there are more: continue with {resume}", err=True)
 
 
 def _scan_pages(

@@ -6,13 +6,12 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from difflib import get_close_matches
 from typing import TYPE_CHECKING, Any, Final
 
-import typer
-
-from rayraft.cli.common import format_time, print_table, printable
+from rayraft.cli.common import echo, format_time, print_table
 from rayraft.client.handle import Handle
 from rayraft.errors import BadConfiguration, RayraftError
 from rayraft.ray.durable.states import delete_state, list_states
 from rayraft.util.console import format_size
+from rayraft.util.text import printable
 
 if TYPE_CHECKING:  # the data commands start faster without them
     from rayraft.ray.admin.group_status import GroupStatus
@@ -69,5 +68,5 @@ def delete_actor(handle: Handle, name: str) -> int:
         raise BadConfiguration(
             f"{handle.name!r} has no state of a durable actor {name!r}.{guess} `rayraft status` lists the names"
         )
-    typer.echo(f"deleting the state of {printable(matches[0])}", err=True)
+    echo(f"deleting the state of {printable(matches[0])}", err=True)
     return int(delete_state(handle, matches[0]))

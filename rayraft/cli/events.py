@@ -6,7 +6,6 @@ import time
 from typing import Annotated
 
 import typer
-from rich.markup import escape
 
 from rayraft.cli.common import (
     HELP_PANEL_MONITORING,
@@ -14,9 +13,9 @@ from rayraft.cli.common import (
     JsonFlag,
     RayAddressOption,
     command,
+    echo,
     format_time,
     print_json,
-    printable,
     stderr_console,
 )
 from rayraft.cli.run_report import RunRow
@@ -29,6 +28,8 @@ from rayraft.ray.admin.events import MergedEvent, fetch_events
 from rayraft.ray.placement_events import MachineNews, is_about_machine
 from rayraft.ray.session import ray_session
 from rayraft.ray.sharding.cluster import groups_of
+from rayraft.util.console import plain
+from rayraft.util.text import printable
 from rayraft.workflows.flows import Flows
 
 CONNECT_TIMEOUT_SECONDS = 5.0  # short, because `events` must also work on an unavailable group
@@ -69,10 +70,10 @@ def events(
         for event, group in timeline:
             of_shard = several and not (event.of_group and is_about_machine(event.what))
             source = (f"{group}: " if of_shard else "") + ("" if event.of_group else f"node {event.nodes[0]} ")
-            typer.echo(f"{format_time(event.time)}  {source}{' '.join(event.what.split())}")
+            echo(f"{format_time(event.time)}  {source}{' '.join(event.what.split())}")
     for group, node in unreachable:
         source = f"node {node} of {group}" if several else f"node {node}"
-        stderr_console.print(f"[yellow]{escape(source)} is unreachable: its events are missing[/]")
+        stderr_console.print(plain(f"{source} is unreachable: its events are missing", "yellow"))
     if len(unreachable) == sum(len(cluster.nodes) for cluster in clusters.values()):
         raise typer.Exit(1)
 

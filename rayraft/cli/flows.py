@@ -14,12 +14,13 @@ from rayraft.cli.common import (
     JsonFlag,
     RayAddressOption,
     command,
+    echo,
     flag,
     format_time,
     print_json,
     print_table,
-    printable,
     subcommands,
+    warn,
 )
 from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOption, connected_coordinator
 from rayraft.cli.run_report import RunReport, RunRow, Wait, run_status, run_warning
@@ -27,6 +28,7 @@ from rayraft.client.handle import Handle
 from rayraft.errors import BadConfiguration
 from rayraft.machine.coordination.runs import DONE, FAILED
 from rayraft.machine.paused_runs import describe_pause
+from rayraft.util.text import printable
 from rayraft.workflows.flow import Flow
 from rayraft.workflows.flows import FINISHED_STATES, STATES, Flows
 
@@ -109,18 +111,18 @@ def list_runs(
         print_json(listing)
     elif not listing:
         filters = (f" that start with {prefix}" if prefix else "") + (" that match" if state or after else "")
-        typer.echo(f"{handle.name} has no runs{filters.replace(' that match', ' and match') if prefix else filters}")
+        echo(f"{handle.name} has no runs{filters.replace(' that match', ' and match') if prefix else filters}")
     else:
         print_table(RUN_TABLE_COLUMNS, [RunRow.from_summary(run, facts).cells() for run, facts in listing.items()])
     for run, status in listing.items():
         _warn_about_run(run, status)
     if note:
-        typer.echo(note, err=True)
+        echo(note, err=True)
 
 
 def _warn_about_run(run: str, status: dict[str, Any]) -> None:
     if warning := run_warning(status):
-        typer.echo(f"warning: {printable(run)}: {warning}", err=True)
+        warn(f"{printable(run)}: {warning}")
 
 
 @command(None, group=flows_app)
@@ -145,10 +147,10 @@ def steps(
     if as_json:
         print_json(rows + report.steps_in_flight() if in_flight else rows)
     elif report.status["state"] == DONE:
-        typer.echo(f"{printable(run)} has succeeded, so its history was discarded")
+        echo(f"{printable(run)} has succeeded, so its history was discarded")
     else:
         lines = [*map(_format_step, rows + report.steps_in_flight())] or [f"{run} has no completed steps"]
-        typer.echo("\n".join(map(printable, [*lines, "", *_format_status(run, report)])))
+        echo("\n".join(map(printable, [*lines, "", *_format_status(run, report)])))
     _warn_about_run(run, report.status)
 
 
@@ -198,7 +200,7 @@ def retry(
         if not _require_existing_run(handle, run).retry(step, discard_messages=discard_messages):
             raise BadConfiguration(f"{run} is neither failed nor cancelled: nothing was changed")
         resumes_automatically = handle.runs(run, exact=True)[run]["kept"]
-    typer.echo(f"{run} resumed" if resumes_automatically else f"{run} will resume when a client requests its result")
+    echo(f"{run} resumed" if resumes_automatically else f"{run} will resume when a client requests its result")
 
 
 @command(None, group=flows_app)
@@ -218,7 +220,7 @@ def resume(
     """
     with connected_coordinator(name, address, token_file, ca_file) as handle:
         count = Flows(handle).resume(prefix)
-    typer.echo(f"{count:,} resumed")
+    echo(f"{count:,} resumed")
 
 
 @command(None, group=flows_app)
@@ -237,7 +239,7 @@ def cancel(
     with connected_coordinator(name, address, token_file, ca_file) as handle:
         known = [_require_existing_run(handle, run) for run in runs]
         finished = [run.name for run in known if not (run.terminate() if terminate else run.cancel())]
-    typer.echo(f"{len(runs) - len(finished)} cancelled")
+    echo(f"{len(runs) - len(finished)} cancelled")
     if finished:
         raise BadConfiguration(f"{', '.join(finished)}: already finished")
 
@@ -289,10 +291,10 @@ def forget(
         count = runs.forget(prefix, state=state or DONE, older_than=age, discard_messages=discard_messages)
         left = runs.list(prefix, state=state or DONE)
         kept = [run for run, status in left if status["since"] <= before and not status["cleaning_up"]]
-    typer.echo(
+    echo(
         f"{count:,} deleted"
         + ("" if count or state or kept else ": without --state, only runs in the state 'done' are deleted")
     )
     if kept:
         names = ", ".join(map(printable, kept[:3])) + ", ..." * (len(kept) > 3)
-        typer.echo(f"{len(kept):,} kept for a parent that may still need the result ({names}): delete the parent first")
+        echo(f"{len(kept):,} kept for a parent that may still need the result ({names}): delete the parent first")

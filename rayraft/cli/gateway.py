@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from rayraft.cli.common import HELP_PANEL_OPERATIONS, RayAddressOption, command, flag
+from rayraft.cli.common import HELP_PANEL_OPERATIONS, RayAddressOption, command, echo, flag, warn
 from rayraft.errors import BadConfiguration
 from rayraft.gateway.tokens import TOKEN_VARIABLE, TokenSet, new_token, parse_tokens
 from rayraft.gateway.url import DEFAULT_PORT, GatewayAddress
@@ -71,10 +71,10 @@ def gateway(
                 "a gateway cannot use Ray Client (ray://). Run it on a machine of the cluster, with --address HOST:PORT"
             )
         for name in sorted(config.groups - RayDirectory().names() if config and config.groups else ()):
-            typer.echo(f"warning: --groups names {name!r}, which is not running yet", err=True)
+            warn(f"--groups names {name!r}, which is not running yet")
         if config is None:
             stop_detached(port)
-            typer.echo(f"Stopped the gateway on port {port}")
+            echo(f"Stopped the gateway on port {port}")
         elif detach:
             start_detached(config)
             _print_instructions(config, port, cert, f"Stop it with `rayraft gateway --stop --port {port}`")
@@ -123,7 +123,7 @@ def _print_instructions(config: GatewayConfig, port: int, cert: Path | None, how
     if cert is not None:
         arguments.append('ca_file="ca.pem"')
     source = f"set {TOKEN_VARIABLE} on" if config.tokens.path is None else "copy the token file to"
-    typer.echo(
+    echo(
         f"The gateway is listening on {GatewayAddress(config.host, port)}. {how_to_stop}.\n"
         f"To connect, {source} the client and run:\n\n"
         f"    rayraft.connect({', '.join(arguments)})\n"

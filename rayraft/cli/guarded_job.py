@@ -22,7 +22,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from rayraft.cli import job_guard
-from rayraft.cli.common import stderr_console
+from rayraft.cli.common import print_error
 from rayraft.cli.job_guard import (
     INTERRUPT_REQUEST,
     JOB_FINISHED_REPLY,
@@ -87,7 +87,7 @@ class GuardedJob:
                 code = self._guard_process.wait()
                 if not self._has_finished():
                     _stop_orphans(Descendants(unrelated))
-                    stderr_console.print("[bold red]error:[/] the guard process was killed, so the command was stopped")
+                    print_error("the guard process was killed, so the command was stopped")
                     code = 128 - code if code < 0 else 1
         except BaseException:  # the caller releases the lock next
             self._send_request(KILL_REQUEST)
@@ -126,7 +126,7 @@ class GuardedJob:
         held.lost.wait()
         if self._guard_process.returncode is None:
             self._send_request(KILL_REQUEST)
-            stderr_console.print("[bold red]error:[/] the lock was lost: stopping the command")
+            print_error("the lock was lost: stopping the command")
 
 
 def _lease_request(held: Held) -> bytes:

@@ -12,6 +12,7 @@ from rayraft.cli.common import (
     JsonFlag,
     RayAddressOption,
     command,
+    echo,
     print_json,
     print_table,
     subcommands,
@@ -68,7 +69,7 @@ def failed(
     if as_json:
         print_json({path: [_failure_as_json(each) for each in all_of] for path, all_of in failures.items()})
     elif not failures:
-        typer.echo(f"{place or handle.name} has no failed jobs")
+        echo(f"{place or handle.name} has no failed jobs")
     else:
         print_table(
             FAILED_JOB_COLUMNS, [_failure_row(path, each) for path, all_of in failures.items() for each in all_of]
@@ -105,7 +106,7 @@ def retry(
     with connected_coordinator(name, address, token_file, ca_file) as handle:
         if ids:
             _call_for_each_job_id(handle, _check_job_source(place), ids, "retry")
-        typer.echo(f"{place}: {len(ids) if ids else handle.retry(_check_job_source(place))} requeued")
+        echo(f"{place}: {len(ids) if ids else handle.retry(_check_job_source(place))} requeued")
 
 
 @command(None, group=jobs_app)
@@ -123,7 +124,7 @@ def cancel(
     """
     with connected_coordinator(name, address, token_file, ca_file) as handle:
         _call_for_each_job_id(handle, _check_job_source(place), ids, "drop")
-        typer.echo(f"{place}: {len(ids)} dropped")
+        echo(f"{place}: {len(ids)} dropped")
 
 
 def list_failed_jobs(handle: Handle, place: str, limit: int) -> Any:

@@ -5,27 +5,30 @@ from __future__ import annotations
 import shlex
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, Any, Final
 
 import typer
-from rich.markup import escape
 
 from rayraft.cli.common import (
     HELP_PANEL_ESSENTIALS,
     HELP_PANEL_OPERATIONS,
     GroupNameArgument,
+    JsonFlag,
     RayAddressOption,
     TimeoutOption,
     check_node_count,
     command,
+    echo,
     fail,
     plural,
-    stderr_console,
+    print_json,
+    warn,
 )
 from rayraft.cli.node_homes import (
     NodeHome,
     describe_removed_node,
     describe_vacated_machines,
+    free_machines,
     list_nodes,
     machines_in_use,
     node_homes,
@@ -63,6 +66,7 @@ def scale(
     ],
     timeout: TimeoutOption = 600.0,
     address: RayAddressOption = None,
+    as_json: JsonFlag = False,
 ) -> None:
     """Change the number of nodes without downtime.
 
@@ -70,23 +74,20 @@ def scale(
     and otherwise replaced if a machine is free. Prints the resulting voters, where the data of each removed node
     remains, and which machines are now free. If the command is interrupted, run it again.
     """
-    scaled: set[str] = set()
-    vacated: set[Place] = set()
-    problems: list[str] = []
+    outcome = Outcome(name)
     with ray_session(address, local=False):
         # A reshard may add shards of the old size meanwhile.
-        while groups := [group for group in find_groups(name) if group._display_name not in scaled]:
+        while groups := [group for group in find_groups(name) if group._display_name not in outcome.groups]:
             for group in groups:
                 before = node_homes(group)
                 with progress_line(_shard_prefix(group)) as progress:
                     configuration = group.scale(nodes, timeout=timeout, on_progress=progress)
-                scaled.add(group._display_name)
-                vacated |= _print_members(group, configuration, before)
-                if problem := _describe_down_voters(group, configuration, VOTER_RETURN_SECONDS):
-                    problems.append(problem)
-        _print_vacated_machines(name, vacated)
-    if problems:
-        fail(". ".join(problems))
+                outcome.report_group(group, configuration, before, VOTER_RETURN_SECONDS)
+        outcome.report_machines()
+    if as_json:
+        print_json(outcome.to_json())
+    if outcome.problems:
+        fail(". ".join(outcome.problems))
 
 
 @command(HELP_PANEL_OPERATIONS)
@@ -107,6 +108,7 @@ def replace(
     ] = None,
     timeout: NodeTimeoutOption = 600.0,
     address: RayAddressOption = None,
+    as_json: JsonFlag = False,
 ) -> None:
     """Replace a node with a new one, or move it to another machine.
 
@@ -120,13 +122,19 @@ def replace(
         with progress_line() as progress:
             progress(f"starting a replacement for node {old}")
             new = group.replace_node(old, machine=machine, directory=directory, timeout=timeout)
-        typer.echo(f"replaced node {old} with node {list_nodes([new], node_homes(group))}")
-        _print_outcome(group, before)
+        echo(f"replaced node {old} with node {list_nodes([new], node_homes(group))}")
+        outcome = _report_change(group, before)
+    if as_json:
+        print_json({**outcome.to_json(), "new_node": new})
 
 
 @command(HELP_PANEL_OPERATIONS)
 def remove(
-    name: ShardOrGroupArgument, node: NodeArgument, timeout: NodeTimeoutOption = 600.0, address: RayAddressOption = None
+    name: ShardOrGroupArgument,
+    node: NodeArgument,
+    timeout: NodeTimeoutOption = 600.0,
+    address: RayAddressOption = None,
+    as_json: JsonFlag = False,
 ) -> None:
     """Remove a node from its group, and keep its data on disk.
 
@@ -137,7 +145,9 @@ def remove(
         group = _find_single_group(name)
         before = node_homes(group)
         group.remove_node(_parse_member(group, node, before), timeout=timeout)
-        _print_outcome(group, before)
+        outcome = _report_change(group, before)
+    if as_json:
+        print_json(outcome.to_json())
 
 
 def _find_single_group(name: str) -> Cluster:
@@ -161,30 +171,56 @@ def _shard_prefix(group: Cluster) -> str:
     return f"{group._display_name}: " if is_shard(group._display_name) else ""
 
 
-def _print_outcome(group: Cluster, before: Mapping[NodeId, NodeHome]) -> None:
+class Outcome:
+    """Prints the result of changing the members of an object's groups, and collects it for --json."""
+
+    def __init__(self, name: str) -> None:
+        self._name = object_name_of(name)
+        self.groups: dict[str, dict[str, Any]] = {}
+        self.problems: list[str] = []
+        self._vacated: set[Place] = set()
+        self._free: list[str] = []
+
+    def report_group(
+        self, group: Cluster, configuration: Configuration, before: Mapping[NodeId, NodeHome], wait_s: float
+    ) -> None:
+        """Print the voters and the nodes that are gone. Voters that stay down for ``wait_s`` seconds are a problem."""
+        voters = configuration.voters
+        echo(f"{group._display_name} has {plural(len(voters), 'voter')}: {', '.join(map(str, voters))}")
+        remaining = {*configuration.members(), *group.nodes}
+        removed = {node: home for node, home in before.items() if node not in remaining}
+        for node, home in removed.items():
+            echo(_shard_prefix(group) + describe_removed_node(node, home))
+        self._vacated |= {home.machine for home in removed.values() if home.machine is not None}
+        rows = [_removed_json(node, home) for node, home in removed.items()]
+        self.groups[group._display_name] = {"voters": voters, "removed": rows}
+        if problem := _describe_down_voters(group, configuration, wait_s):
+            self.problems.append(problem)
+
+    def report_machines(self) -> None:
+        if self._vacated:
+            in_use = machines_in_use(self._name)
+            self._free = free_machines(self._vacated, in_use)
+            for line in describe_vacated_machines(self._name, self._vacated, in_use):
+                echo(line)
+
+    def to_json(self) -> dict[str, Any]:
+        return {"name": self._name, "groups": self.groups, "free_machines": self._free, "warnings": self.problems}
+
+
+def _removed_json(node: NodeId, home: NodeHome) -> dict[str, Any]:
+    machine = None if home.machine is None else str(home.machine)
+    return {"node": node, "machine": machine, "directory": home.directory or None, "was_up": home.is_up}
+
+
+def _report_change(group: Cluster, before: Mapping[NodeId, NodeHome]) -> Outcome:
     """Print the result of changing one node. Other voters that are down do not make that change a failure."""
-    configuration = group.configuration()
-    vacated = _print_members(group, configuration, before)
-    _print_vacated_machines(group.name, vacated)
-    if problem := _describe_down_voters(group, configuration, wait_s=0.0):
-        stderr_console.print(f"[yellow]warning:[/] {escape(problem)}")
-
-
-def _print_members(group: Cluster, configuration: Configuration, before: Mapping[NodeId, NodeHome]) -> set[Place]:
-    """Print the voters and the nodes that are gone. Return the machines that those have left."""
-    voters = configuration.voters
-    typer.echo(f"{group._display_name} has {plural(len(voters), 'voter')}: {', '.join(map(str, voters))}")
-    remaining = {*configuration.members(), *group.nodes}
-    removed = {node: home for node, home in before.items() if node not in remaining}
-    for node, home in removed.items():
-        typer.echo(_shard_prefix(group) + describe_removed_node(node, home))
-    return {home.machine for home in removed.values() if home.machine is not None}
-
-
-def _print_vacated_machines(name: str, vacated: set[Place]) -> None:
-    if vacated:
-        for line in describe_vacated_machines(object_name_of(name), vacated, machines_in_use(name)):
-            typer.echo(line)
+    outcome = Outcome(group.name)
+    outcome.report_group(group, group.configuration(), before, wait_s=0.0)
+    outcome.report_machines()
+    for problem in outcome.problems:
+        warn(problem)
+    return outcome
 
 
 def _describe_down_voters(group: Cluster, configuration: Configuration, wait_s: float) -> str:

@@ -66,15 +66,20 @@ def describe_removed_node(node: NodeId, home: NodeHome) -> str:
     return f"removed node {node}, which was down; any data that it had remains {where}"
 
 
+def free_machines(vacated: Collection[Place], in_use: Collection[Place | None]) -> list[str]:
+    """Return the machines that nodes have left, and that certainly hold no other node of their object."""
+    return [] if None in in_use else sorted({str(machine) for machine in vacated if machine not in in_use})
+
+
 def describe_vacated_machines(name: str, vacated: Collection[Place], in_use: Collection[Place | None]) -> list[str]:
     """Say which of the machines that nodes have left are free, and which still have a node of the object ``name``."""
     unused = sorted({str(machine) for machine in vacated if machine not in in_use})
     used = sorted({str(machine) for machine in vacated if machine in in_use})
     lines = []
-    if unused and None in in_use:
-        lines.append(f"may still be in use, because a node of {name} is on an unknown machine: {', '.join(unused)}")
+    if free := free_machines(vacated, in_use):
+        lines.append(f"now free, with no node of {name}: {', '.join(free)}")
     elif unused:
-        lines.append(f"now free, with no node of {name}: {', '.join(unused)}")
+        lines.append(f"may still be in use, because a node of {name} is on an unknown machine: {', '.join(unused)}")
     if used:
         lines.append(f"still in use by {name}: {', '.join(used)}")
     return lines

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 import yaml
-from rich.markup import escape
 
 from rayraft.cli.common import (
     HELP_PANEL_ESSENTIALS,
@@ -17,10 +17,10 @@ from rayraft.cli.common import (
     RayAddressOption,
     TimeoutOption,
     command,
+    echo,
     find_class,
     flag,
     print_json,
-    stderr_console,
     stdout_console,
 )
 from rayraft.cli.progress import progress_line
@@ -29,6 +29,7 @@ from rayraft.ray.admin.cluster import forget as forget_object
 from rayraft.ray.admin.environments import checked_runtime_env
 from rayraft.ray.session import ray_session
 from rayraft.ray.sharding.object_cluster import find_groups, find_object, shut_down_object
+from rayraft.util.console import plain
 from rayraft.util.text import decode_text
 
 
@@ -70,22 +71,28 @@ def restart(
             on_progress=progress,
             runtime_env=None if environment is None else {},
         )
-    typer.echo(f"restarted every node of {name}")
+    echo(f"restarted every node of {name}")
 
 
 def _read_runtime_env(path: Path) -> dict[str, Any]:
     try:
-        content = yaml.safe_load(decode_text(path.read_bytes(), "it"))
-        environment = checked_runtime_env(content or {})
+        content = _parse_json_or_yaml(decode_text(path.read_bytes(), "it"))
+        environment = checked_runtime_env({} if content is None else content)
     except (yaml.YAMLError, BadConfiguration) as error:
-        raise typer.BadParameter(f"{path} is not a valid runtime environment: {error}") from None
-    if not content and content != {}:
-        warning = (
-            f"{path} is empty, so the nodes lose the packages and variables of their current runtime environment. To "
-            "keep it, omit --runtime-env. If you mean to clear it, write {} in the file"
+        raise BadConfiguration(f"{path} is not a valid runtime environment: {error}") from None
+    if content != {} and not any(environment.values()):
+        raise BadConfiguration(
+            f"{path} sets nothing, so the nodes would lose the packages and variables of their current runtime "
+            "environment. To keep it, omit --runtime-env. To clear it, write {} in the file"
         )
-        stderr_console.print(f"[yellow]warning:[/] {escape(warning)}")
     return environment
+
+
+def _parse_json_or_yaml(text: str) -> Any:
+    try:
+        return json.loads(text)  # first, because YAML rejects tabs and misreads escaped surrogate pairs
+    except ValueError:
+        return yaml.safe_load(text)
 
 
 @command(HELP_PANEL_OPERATIONS)
@@ -116,7 +123,7 @@ def upgrade(
     with ray_session(address, local=False):
         cls = find_class(machine)
         version = find_object(name).upgrade(cls, ignore_unreachable=ignore_unreachable)
-    typer.echo(f"{name} now runs {cls.__name__} (class version {version})")
+    echo(f"{name} now runs {cls.__name__} (class version {version})")
 
 
 @command(HELP_PANEL_OPERATIONS, exit_codes="0 if at least one node took a snapshot, 1 if none did, 2 on a usage error.")
@@ -132,10 +139,12 @@ def snapshot(name: GroupNameArgument, address: RayAddressOption = None) -> None:
     saved = False
     for (group, cluster), failed in zip(clusters.items(), failures, strict=True):
         for node, reason in failed.items():
-            stdout_console.print(f"[yellow]node {node} did not take a snapshot:[/] {escape(' '.join(reason.split()))}")
+            stdout_console.print(
+                plain(f"node {node} did not take a snapshot:", "yellow"), plain(" ".join(reason.split()))
+            )
         if done := [node for node in cluster.nodes if node not in failed]:
             saved = True
-            typer.echo(f"{group}: took a snapshot on node{'s' * (len(done) > 1)} {', '.join(map(str, done))}")
+            echo(f"{group}: took a snapshot on node{'s' * (len(done) > 1)} {', '.join(map(str, done))}")
     if not saved:
         raise typer.Exit(1)
 
@@ -176,7 +185,7 @@ def shutdown(
     if as_json:
         print_json({"name": name, "snapshot": has_snapshot})
     else:
-        typer.echo(f"{name} is shut down{'' if has_snapshot else ' without a snapshot'}; its data directories are kept")
+        echo(f"{name} is shut down{'' if has_snapshot else ' without a snapshot'}; its data directories are kept")
 
 
 @command(HELP_PANEL_OPERATIONS)
@@ -188,4 +197,4 @@ def forget(name: GroupNameArgument, address: RayAddressOption = None) -> None:
     """
     with ray_session(address, local=False):
         was_known = forget_object(name)
-    typer.echo(f"forgot the data location of {name}" if was_known else f"this Ray cluster has no record of {name}")
+    echo(f"forgot the data location of {name}" if was_known else f"this Ray cluster has no record of {name}")

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-import typer
-
-from rayraft.cli.common import HELP_PANEL_ESSENTIALS, JsonFlag, RayAddressOption, command, print_json, print_table
+from rayraft.cli.common import HELP_PANEL_ESSENTIALS, JsonFlag, RayAddressOption, command, echo, print_json, print_table
 from rayraft.cli.durable_actors import LISTING_TIMEOUT_SECONDS, with_durable_actors
 from rayraft.connecting import connect
 from rayraft.errors import BadConfiguration
@@ -32,7 +30,7 @@ def list_(address: RayAddressOption = None, as_json: JsonFlag = False) -> None:
     if as_json:
         print_json(groups)
     elif not groups:
-        typer.echo("no groups are running in this Ray cluster")
+        echo("no groups are running in this Ray cluster")
     else:
         print_table(("group", "nodes"), [(name, ", ".join(map(str, nodes))) for name, nodes in groups.items()])
 

@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
-from rich.markup import escape
 
 from rayraft.cli.common import (
     HELP_PANEL_REPAIR,
@@ -15,6 +14,7 @@ from rayraft.cli.common import (
     ReplayCheckOption,
     SkipConfirmationFlag,
     command,
+    echo,
     flag,
     stdout_console,
 )
@@ -31,6 +31,7 @@ from rayraft.sharding.layout import SHARD_DIRECTORY_PREFIX
 from rayraft.storage.guards.identity import IDENTITY_FILE
 from rayraft.storage.recovery import plan_recovery
 from rayraft.storage.recovery import recover as run_recovery
+from rayraft.util.console import plain
 
 
 @command(HELP_PANEL_REPAIR)
@@ -45,10 +46,10 @@ def retry(name: GroupNameArgument, address: RayAddressOption = None, replay_chec
     """
     with ray_session(address, local=False):
         if retry_replay(name, None if replay_check is None else replay_check.level):
-            typer.echo(f"{name} replayed its log and is available again")
+            echo(f"{name} replayed its log and is available again")
             return
         stuck = retry_command(_stuck_group(name))
-    typer.echo(f"{name} applied {stuck.command} and is available again")
+    echo(f"{name} applied {stuck.command} and is available again")
 
 
 def _stuck_group(name: str) -> Cluster:
@@ -97,12 +98,12 @@ def skip(
         occupied = nodes_in_slow_command(reports)
         if (stuck is not None or occupied) and not yes:
             if stuck is None:
-                typer.echo(f"node {occupied[0]}: {reports[occupied[0]]}")
-            typer.echo(f"{stuck.command if stuck else 'That command'} will be skipped permanently on every node.")
+                echo(f"node {occupied[0]}: {reports[occupied[0]]}")
+            echo(f"{stuck.command if stuck else 'That command'} will be skipped permanently on every node.")
             if not typer.confirm("Skip it?"):
                 raise typer.Exit(1)
         stuck = skip_command(cluster, ignore_unreachable=ignore_unreachable, allow_acknowledged=allow_acknowledged)
-    typer.echo(f"{name} skipped {stuck.command} and is available again")
+    echo(f"{name} skipped {stuck.command} and is available again")
 
 
 @command(HELP_PANEL_REPAIR)
@@ -129,22 +130,22 @@ def recover(
     """
     nodes = [node for directory in directories for node in _node_directories(directory)]
     if shards := _list_shards(directories):
-        typer.echo(f"This covers only shard 0. Run this command separately for each other shard: {shards}")
+        echo(f"This covers only shard 0. Run this command separately for each other shard: {shards}")
     with holding_leases(nodes) as ensure_valid:
         plan = plan_recovery(nodes)
         for directory, reason in plan.unreadable_directories.items():
-            stdout_console.print(f"[yellow]unusable:[/] {escape(str(directory))}: {escape(reason)}")
-        typer.echo(plan.explain())
+            stdout_console.print(plain("unusable:", "yellow"), plain(f"{directory}: {reason}"))
+        echo(plan.explain())
         if not yes and not typer.confirm("Continue?"):
             raise typer.Exit(1)
         ensure_valid()  # the process may have been suspended at the prompt
         run_recovery(plan)
     group = plan.most_advanced_survivor.identity.group
     if is_shard(group) and not group.endswith("#0"):  # ``nodes`` describes only the first shard
-        typer.echo("Done. Start the object with rayraft.start, then scale it up with `rayraft scale`.")
+        echo("Done. Start the object with rayraft.start, then scale it up with `rayraft scale`.")
         return
     voters = len(plan.configuration.voters)
-    typer.echo(f"Done. Start the group with rayraft.start(..., nodes={voters}), then scale it up with `rayraft scale`.")
+    echo(f"Done. Start the group with rayraft.start(..., nodes={voters}), then scale it up with `rayraft scale`.")
 
 
 def _list_shards(directories: list[Path]) -> str:

@@ -8,7 +8,16 @@ import typer
 from rich.markup import escape
 from rich.progress import BarColumn, Progress, TaskID, TaskProgressColumn, TimeElapsedColumn
 
-from rayraft.cli.common import HELP_PANEL_OPERATIONS, RayAddressOption, TimeoutOption, command, plural, stderr_console
+from rayraft.cli.common import (
+    HELP_PANEL_OPERATIONS,
+    RayAddressOption,
+    TimeoutOption,
+    command,
+    echo,
+    plural,
+    stderr_console,
+    warn,
+)
 from rayraft.machine.sharding.reshard_request import ReshardRequest
 from rayraft.ray.session import ray_session
 from rayraft.ray.sharding.cluster import ShardedCluster
@@ -41,7 +50,7 @@ def reshard(
     with ray_session(address, local=False):
         cluster, display = ShardedCluster(name), PhaseDisplay()
         if len(cluster.numbers) == 1 < shards:
-            stderr_console.print(f"[yellow]warning:[/] {escape(FIRST_SHARDS_WARNING)}")
+            warn(FIRST_SHARDS_WARNING)
         try:
             with display.progress:
                 cluster._reshard(shards, timeout, lambda table: None, display.show)
@@ -49,9 +58,9 @@ def reshard(
             advice = f"To see whether it has begun, run `rayraft status {name}`"
             if display.request is not None:
                 advice = continuation_advice(name, display.request)
-            stderr_console.print(escape(f"No longer following the reshard. {advice}"), soft_wrap=True)
+            echo(f"No longer following the reshard. {advice}", err=True)
             raise
-    typer.echo(f"{name} now has {plural(shards, 'shard')}")
+    echo(f"{name} now has {plural(shards, 'shard')}")
 
 
 class PhaseDisplay:

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from rayraft.cli.common import format_time, printable
+from rayraft.cli.common import format_time
 from rayraft.cli.pickle_preview import is_kind, outline, padded, preview
 from rayraft.client.handle import Handle
 from rayraft.errors import BadConfiguration
@@ -27,6 +27,7 @@ from rayraft.machine.coordination.runs import (
 )
 from rayraft.machine.paused_runs import describe_pause
 from rayraft.util.console import format_duration, format_size
+from rayraft.util.text import printable
 from rayraft.workflows.engine.history import (
     ENTRY_OVERHEAD_BYTES,
     FLAG_REFERS_TO_ARGUMENTS,

@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 import msgspec
-import typer
-from rich.markup import escape
 
 from rayraft.cli.common import (
     HELP_PANEL_ESSENTIALS,
     JsonFlag,
     RayAddressOption,
     command,
+    echo,
     print_json,
     stdout_console,
+    warn,
 )
 from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOption, connected, uses_gateway
 from rayraft.cli.durable_actors import print_actors, with_durable_actors
@@ -34,7 +35,7 @@ from rayraft.ray.control.policy import Supervision
 from rayraft.ray.reports import node_locations
 from rayraft.ray.spec import SUPERVISOR_EXITED, explain_no_reply
 from rayraft.sharding.handle import ShardedHandle
-from rayraft.util.console import make_console
+from rayraft.util.console import make_console, plain
 
 NO_SUPERVISION_BY_URL = "its state is not available through a gateway"
 
@@ -126,7 +127,7 @@ def _show_group(found: ObjectStatus, as_json: bool) -> None:
         stdout_console.print(line)
     _print_warnings(warnings)
     for line in _supervisor_activity_lines(supervision, {*group.running_nodes, *machines.explains(part)}):
-        typer.echo(f"supervisor: {line}")
+        echo(f"supervisor: {line}")
     _print_machines(machines)
 
 
@@ -165,15 +166,16 @@ def _show_sharded_object(found: ObjectStatus, as_json: bool, locate: Callable[[s
             stdout_console.print(line)
     _print_warnings(warnings)
     if not isinstance(supervision, Supervision):
-        typer.echo(f"supervisor: {_supervisor_activity_lines(supervision, ())[0]}")
+        echo(f"supervisor: {_supervisor_activity_lines(supervision, ())[0]}")
     for part, each in by_shard.items():
         for activity in _supervisor_activity_lines(each, {*groups[part].running_nodes, *machines.explains(part)}):
-            typer.echo(f"supervisor: {part}: {activity}")
+            echo(f"supervisor: {part}: {activity}")
     for part in groups:
         if int(part.rpartition("#")[2]) >= shards:
-            typer.echo(f"{part} will shut down once it has no keys and no connected clients")
+            echo(f"{part} will shut down once it has no keys and no connected clients")
     _print_machines(machines)
-    stdout_console.print(f"[dim]for details on a shard, run: rayraft status '{escape(locate(next(iter(groups))))}'[/]")
+    first_shard = shlex.quote(locate(next(iter(groups))))
+    stdout_console.print(plain(f"for details on a shard, run: rayraft status {first_shard}", "dim"))
 
 
 def _print_machines(machines: MachineStatus) -> None:
@@ -183,7 +185,7 @@ def _print_machines(machines: MachineStatus) -> None:
 
 def _print_warnings(warnings: list[str]) -> None:
     for warning in warnings:
-        stdout_console.print(f"[yellow]warning:[/] {escape(warning)}")
+        warn(warning, err=False)
 
 
 def _supervisor_activity_lines(supervision: SupervisorAnswer, omitted: Collection[int]) -> list[str]:

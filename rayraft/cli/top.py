@@ -124,7 +124,7 @@ def render_shards(name: str, before: Mapping[str, GroupStatus], now: Mapping[str
     if leaderless := [part for part, group in now.items() if group.leader is None]:
         headline += f"; unavailable (no leader): {', '.join(leaderless)}"
     notes = [line for part, group in now.items() for line in _storage_lines(group, f"{part}: ")]
-    return Lines(_timestamped_line(headline), output, *notes, *map(Text.from_markup, problems))
+    return Lines(_timestamped_line(headline), output, *notes, *problems)
 
 
 def _storage_lines(group: GroupStatus, prefix: str = "") -> list[Text]:
@@ -149,7 +149,7 @@ def render_group(name: str, before: GroupStatus, now: GroupStatus) -> Lines:
             f"{SPAN_LABELS[phase]} {format_duration(getattr(now.latency_breakdown, phase))}" for phase in LEADER_SPANS
         )
         head.append(Text(f"mean latency by phase: {phases}"))
-    return Lines(*head, output, *_storage_lines(now), *map(Text.from_markup, now.problem_lines()))
+    return Lines(*head, output, *_storage_lines(now), *now.problem_lines())
 
 
 def _group_summary_line(before: GroupStatus, now: GroupStatus) -> str:

@@ -6,19 +6,40 @@ import math
 import re
 import sys
 import textwrap
-from typing import Final
+from collections.abc import Iterable
+from typing import Any, Final
 
 from rich.box import SIMPLE_HEAD
-from rich.console import Console
+from rich.console import Console, ConsoleOptions, RenderableType
+from rich.segment import Segment
 from rich.table import Table
+from rich.text import Text
+
+from rayraft.util.text import printable_lines
 
 NON_TERMINAL_WIDTH = 120  # columns when stdout is not a terminal
 TABLE_HEADER_WIDTH: Final = 9  # for numeric columns
 
 
+class TextConsole(Console):
+    """A console that never turns ``:100:`` into an emoji, and sends no control sequences but its own."""
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(emoji=False, **options)
+
+    def render(self, renderable: RenderableType, options: ConsoleOptions | None = None) -> Iterable[Segment]:
+        for segment in super().render(renderable, options):
+            yield segment if segment.control else Segment(printable_lines(segment.text), segment.style)
+
+
+def plain(text: str, style: str = "") -> Text:
+    """Return ``text`` in a form that Rich shows as it is, without interpreting markup."""
+    return Text(printable_lines(text), style)
+
+
 def make_console() -> Console:
     """Return a console on stdout. If stdout is not a terminal, the console is wide enough for every table."""
-    return Console(file=sys.stdout, width=None if sys.stdout.isatty() else NON_TERMINAL_WIDTH)
+    return TextConsole(file=sys.stdout, width=None if sys.stdout.isatty() else NON_TERMINAL_WIDTH)
 
 
 def make_table(title: str, *columns: str) -> Table:

@@ -1,4 +1,4 @@
-"""Decode the text files that users write."""
+"""Decode the text files that users write, and make their text safe to print."""
 
 from __future__ import annotations
 
@@ -21,6 +21,16 @@ def decode_text(data: bytes, name: str) -> str:
         line = text.count("\n", 0, text.index("\0")) + 1
         raise _not_text(name, line)
     return text
+
+
+def printable(text: str) -> str:
+    """Escape the characters that a terminal would act on or hide, such as control and bidirectional characters."""
+    return text if text.isprintable() else "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
+
+
+def printable_lines(text: str) -> str:
+    """Like `printable`, but keep the line breaks."""
+    return "\n".join(map(printable, text.split("\n")))
 
 
 def _not_text(name: str, line: int) -> BadConfiguration:

@@ -24,6 +24,7 @@ from rayraft.ray.admin.machine_status import GroupOnMachines, MachineStatus, Sup
 from rayraft.ray.admin.switching_off import Outcome, switch_off
 from rayraft.ray.control.policy import Rules, Supervision
 from rayraft.ray.machines.placement import UNCONSTRAINED_PLACEMENT, Machine, Place, Placement
+from rayraft.ray.reports import slow_command_error
 from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.sharding.resharding import MOVING_PHASE
 from tests.cli.support import FakeCluster, invoke, ledger, no_ray, replica, report
@@ -225,6 +226,21 @@ def test_lost_machine_is_shown_even_if_nothing_will_replace_it(supervision: Supe
     headline, shown = problems(group(reports(down={3}), supervision), "m1 m2 m4")
     assert headline == "machine m3 is lost and holds node 3"
     assert shown.startswith(action)
+
+
+def test_group_without_a_quorum_gets_advice_and_asks_for_no_free_machine() -> None:
+    fields = machine_fields({"kv": group(reports(down={1, 2}))}, live("m3"), NOW)["kv"]
+    *_, headline, bring_back, last_resort = [line["text"] for line in fields["machine_problems"]]
+    assert headline == "kv has no quorum, because these voters are down: node 1 on m1, node 2 on m2"
+    assert "Bring those nodes back with their disks" in bring_back
+    assert "`rayraft recover`" in last_resort
+
+
+def test_election_or_slow_command_is_no_loss_of_quorum() -> None:
+    assert GroupStatus(reports(down={1})).quorum_losses == []
+    assert GroupStatus({**reports(down={1}), 2: slow_command_error("train", 9.0)}).quorum_losses == []
+    assert GroupStatus({}).quorum_losses == []
+    assert GroupStatus(reports(down={1, 2, 3})).quorum_losses == [1, 2, 3]
 
 
 def test_node_whose_replacement_has_started_needs_no_further_machine() -> None:

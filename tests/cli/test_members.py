@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Collection
 from dataclasses import replace
 from types import SimpleNamespace
@@ -122,6 +123,28 @@ def test_scale_fails_if_a_voter_is_still_down_but_scales_every_shard(groups: lis
     assert result.stderr.startswith("error: kv#0 has 1 voter down: 2 (on m2).")
     assert "`rayraft replace 'kv#0' 2`" in result.stderr
     assert groups[1].nodes == [1, 2, 3]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "voters", "extra"),
+    [
+        (("scale", "kv", "3"), [1, 2, 3], {}),
+        (("remove", "kv", "4"), [1, 2, 3], {}),
+        (("replace", "kv", "4", "--machine", "m5"), [1, 2, 3, 5], {"new_node": 5}),
+    ],
+)
+def test_json_has_the_voters_the_removed_nodes_and_the_free_machines(
+    groups: list[Group], arguments: tuple[str, ...], voters: list[int], extra: dict[str, int]
+) -> None:
+    groups.append(Group("kv", "m1 m2 m3 m4"))
+    removed = {"node": 4, "machine": "m4", "directory": "data/node-4", "was_up": True}
+    assert json.loads(invoke(*arguments, "--json").stdout) == {
+        "name": "kv",
+        "groups": {"kv": {"voters": voters, "removed": [removed]}},
+        "free_machines": ["m4"],
+        "warnings": [],
+        **extra,
+    }
 
 
 def test_voter_in_a_slow_command_is_not_down(groups: list[Group]) -> None:

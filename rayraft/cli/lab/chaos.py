@@ -11,7 +11,7 @@ from typing import Annotated, Final
 
 import typer
 
-from rayraft.cli.common import HELP_PANEL_TESTING, check_node_count, command, fail, flag
+from rayraft.cli.common import HELP_PANEL_TESTING, check_node_count, command, echo, fail, flag
 from rayraft.lab.chaos.archive.report import RESULTS_FILE, format_round, report_archive_chaos
 from rayraft.lab.chaos.archive.run import DEFAULT_UPLOAD_SECONDS, run_archive_chaos
 from rayraft.lab.chaos.archive.schedule import Disaster, rounds
@@ -232,10 +232,10 @@ def chaos(
     delay.check(machines)
     plan = replace(plan, kinds=_select_fault_kinds(faults, plan))
     if mixed:
-        typer.echo(f"--mixed with seed {seed} selects {' '.join(plan.features)}")
+        echo(f"--mixed with seed {seed} selects {' '.join(plan.features)}")
     if plan_only:
         for fault in islice(plan.faults(), 2 * len(plan.kinds)):
-            typer.echo(fault)
+            echo(fault)
         return
     if plan.shards is None:
         check_node_count(machines)  # one node per machine, so validate the count before starting any
@@ -276,7 +276,7 @@ def _archive_chaos(minutes: float, seed: int, faults: str, upload_seconds: float
         raise typer.BadParameter(f"no fault kind of --archive starts with {faults!r}; choose from: {names}")
     if plan_only:
         for each in islice(rounds(seed, disasters), 2 * len(disasters)):
-            typer.echo(each)
+            echo(each)
         return
     if sys.platform != "linux":
         fail(f"--archive requires Linux, not {sys.platform}")
@@ -284,7 +284,7 @@ def _archive_chaos(minutes: float, seed: int, faults: str, upload_seconds: float
     console = make_console()
     console.print(f"[bold]rayraft chaos --archive[/], seed {seed}: reproduce with --seed {seed}", highlight=False)
     outcome = run_archive_chaos(
-        rounds(seed, disasters), 60 * minutes, upload_seconds, lambda result: typer.echo(format_round(result))
+        rounds(seed, disasters), 60 * minutes, upload_seconds, lambda result: echo(format_round(result))
     )
     report_archive_chaos(outcome, seed, out, console)
     if not outcome.passed:

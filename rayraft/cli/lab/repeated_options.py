@@ -6,9 +6,7 @@ import copy
 from collections.abc import Collection
 from typing import Any
 
-from rich.markup import escape
-
-from rayraft.cli.common import stderr_console
+from rayraft.cli.common import warn
 
 
 def typed_values(command: Any, context: Any, words: list[str]) -> dict[str, list[Any]]:
@@ -33,7 +31,7 @@ def combine_repeats(context: Any, typed: dict[str, list[Any]], lists: Collection
         used = typed[option.name][-1]
         ignored = ", ".join(_as_typed(option, value) for value in values if value != used)
         warning = f"{ignored} is ignored: the option takes one value, so the last, {_as_typed(option, used)}, is used"
-        stderr_console.print(f"[yellow]warning:[/] {escape(warning)}")
+        warn(warning)
 
 
 def _as_typed(option: Any, value: str | bool) -> str:

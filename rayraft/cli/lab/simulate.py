@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from rich.text import Text
 
-from rayraft.cli.common import HELP_PANEL_TESTING, command, flag, stderr_console
+from rayraft.cli.common import HELP_PANEL_TESTING, command, flag, print_error, stderr_console
 from rayraft.errors import BadHistory
 from rayraft.ray.settings import MAX_NODES
 from rayraft.util.console import make_console
@@ -176,22 +176,22 @@ def _check_history(path: Path, limits: Limits, initial: Any) -> Verdict | None:
         model, history = read(path)
         report = check(history, model if initial is _DEFAULT_INITIAL else with_initial(model, initial), limits)
     except (BadHistory, OSError) as error:
-        stderr_console.print(Text.assemble(("error:", "bold red"), f" {error}"))
+        print_error(str(error))
         return None
     style = {Verdict.LINEARIZABLE: "green", Verdict.VIOLATED: "bold red"}.get(report.verdict, "yellow")
     summary = Text.assemble(
-        _printable(f"{path}: linearizable: "),
+        _encodable(f"{path}: linearizable: "),
         (report.verdict.value, style),
         f" ({model.name}, {report.operations:,} operations, {report.keys:,} keys, {time.perf_counter() - begin:.2f} s)",
     )
     out = make_console()
     out.print(summary, soft_wrap=True)
     if explanation := report.explain():
-        out.print(Text(_printable(explanation)), soft_wrap=True)
+        out.print(Text(_encodable(explanation)), soft_wrap=True)
     return report.verdict
 
 
-def _printable(text: str) -> str:
+def _encodable(text: str) -> str:
     """Escape the characters that stdout cannot encode, for example under an ASCII locale."""
     encoding = sys.stdout.encoding or "utf-8"
     return text.encode(encoding, "backslashreplace").decode(encoding)

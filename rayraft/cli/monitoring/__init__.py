@@ -12,7 +12,7 @@ from typing import Annotated
 
 import typer
 
-from rayraft.cli.common import HELP_PANEL_MONITORING, command, flag
+from rayraft.cli.common import HELP_PANEL_MONITORING, command, echo, flag
 from rayraft.cli.monitoring.dashboard import grafana_dashboard
 from rayraft.errors import BadConfiguration
 
@@ -46,5 +46,5 @@ def monitoring(
             (directory / name).write_text(text)
     except OSError as error:
         raise BadConfiguration(f"cannot write to {directory}: {error.strerror}") from None
-    typer.echo(f"{directory / ALERTS}: add it to rule_files in prometheus.yml")
-    typer.echo(f"{directory / DASHBOARD}: import it into Grafana")
+    echo(f"{directory / ALERTS}: add it to rule_files in prometheus.yml")
+    echo(f"{directory / DASHBOARD}: import it into Grafana")

@@ -11,6 +11,21 @@ groups:
           summary: "Group {{ $labels.group }} is unavailable: it has no leader"
           description: "A majority of its nodes are down or unreachable. For details, run: rayraft status {{ $labels.group }}"
 
+      # A group that has vanished has no metrics. Its last ten minutes start the alert, unless they include a shutdown.
+      # The alert then keeps itself firing, for up to a day.
+      - alert: RayraftGroupVanished
+        expr: >-
+          (max by (group) (max_over_time(ray_rayraft_has_leader[10m]))
+          or max by (group) (ALERTS{alertname="RayraftGroupVanished", alertstate="firing"}))
+          and on (group) max_over_time(ray_rayraft_has_leader[1d])
+          unless on (group) ray_rayraft_has_leader
+          unless on (group) max_over_time(ray_rayraft_shut_down[10m])
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Group {{ $labels.group }} has vanished: no node reports, and it was not shut down"
+          description: "Check the Ray cluster and its scrape targets. If Ray has lost the group, call rayraft.start again"
+
       - alert: RayraftStuck
         expr: max by (group) (ray_rayraft_stuck) == 1
         labels: {severity: critical}
@@ -58,10 +73,11 @@ groups:
           description: "The replica is being rebuilt. To see the command that caused it, run: rayraft status {{ $labels.group }}"
 
       - alert: RayraftLeaderChanges
-        expr: max by (group) (increase(ray_rayraft_leader_changes_total[15m])) > 4
+        # Every election raises the term, which unlike a process's counter survives restarts.
+        expr: max by (group) (ray_rayraft_term) - min_over_time(max by (group) (ray_rayraft_term)[15m:30s]) > 4
         labels: {severity: warning}
         annotations:
-          summary: "Group {{ $labels.group }} had {{ $value | humanize }} leader changes in 15 minutes"
+          summary: "Group {{ $labels.group }} had {{ $value | humanize }} elections in 15 minutes"
           description: "Its machines or network are too slow, or its processes are repeatedly being killed"
 
       - alert: RayraftBehind

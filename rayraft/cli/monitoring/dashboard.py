@@ -37,10 +37,10 @@ PANELS: Final = (
     Panel("Leader", "none", "{{group}}: node {{node}}", f"{_metric_selector('is_leader')} == 1"),
     Panel("Nodes up", "none", "{{group}}", f"count by (group) (max by (group, node) ({_metric_selector('members')}))"),
     Panel(
-        "Leader changes (5 min)",
+        "Elections (5 min)",
         "none",
         "{{group}}",
-        f"max by (group) (increase({_metric_selector('leader_changes_total')}[5m]))",
+        f"{_group_maximum('term')} - min_over_time({_group_maximum('term')}[5m:10s])",
     ),
     Panel(
         "Write requests", "reqps", "{{group}}", _rate_query("commands", "max")

@@ -6,12 +6,15 @@ Start with `polling.py`, which builds the state that `server.py` serves and `pag
 from __future__ import annotations
 
 import contextlib
+import tempfile
 import webbrowser
+from collections.abc import Iterator
+from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from rayraft.cli.common import HELP_PANEL_MONITORING, RayAddressOption, command, flag
+from rayraft.cli.common import HELP_PANEL_MONITORING, RayAddressOption, command, echo, flag
 from rayraft.cli.ui.polling import ClusterPoller
 from rayraft.cli.ui.server import Server
 from rayraft.errors import BadConfiguration
@@ -30,8 +33,8 @@ def ui(
     """Serve a live web UI for all groups until Ctrl-C.
 
     Shows nodes, throughput, latency, events, durable actors, locks, queues and workflow runs, and lets you retry or
-    drop failed jobs. The server listens on the loopback address, so it is reachable by all users of this machine and by
-    no one else. From another machine, forward the port: ssh -L 7800:localhost:7800 HOST
+    drop failed jobs. The server listens on the loopback address, and every request needs the key in the printed URL.
+    From another machine, forward the port: ssh -L 7800:localhost:7800 HOST
     """
     with ray_session(address, local=False):
         groups = ClusterPoller()
@@ -42,11 +45,20 @@ def ui(
                 f"cannot listen on port {port} ({error.strerror}): choose another with --port"
             ) from None
         groups.start()
-        typer.echo(f"{server.url}  (press Ctrl-C to stop)")
-        if not no_browser:
-            webbrowser.open(server.url)
+        echo(f"{server.url}  (press Ctrl-C to stop)")
+        browser = contextlib.nullcontext() if no_browser else _opened_in_browser(server.url)
         try:
-            with server, contextlib.suppress(KeyboardInterrupt):
+            with server, browser, contextlib.suppress(KeyboardInterrupt):
                 server.serve_forever()
         finally:
             groups.stop()
+
+
+@contextlib.contextmanager
+def _opened_in_browser(url: str) -> Iterator[None]:
+    """Open ``url`` through a private file, because every user of the machine can read a browser's command line."""
+    with tempfile.NamedTemporaryFile("w", prefix="rayraft-ui-", suffix=".html") as file:
+        file.write(f'<meta http-equiv="refresh" content="0; url={url}"><a href="{url}">rayraft ui</a>')
+        file.flush()
+        webbrowser.open(Path(file.name).as_uri())
+        yield

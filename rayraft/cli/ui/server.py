@@ -24,8 +24,7 @@ RESPONSE_HEADERS: Final = {
     "Referrer-Policy": "no-referrer",
     "Cache-Control": "no-store",
 }
-# CSRF protection: other sites can neither send this header nor guess its value.
-CSRF_TOKEN_HEADER: Final = "X-Rayraft-Key"
+FORBIDDEN: Final = b"forbidden: open the URL that `rayraft ui` printed. Its key changes at every start\n"
 MAX_BODY_BYTES: Final = 1 << 16  # maximum size of a request body
 
 
@@ -67,12 +66,11 @@ QUERIES: Final = {"/runs": RunsQuery, "/steps": StepsQuery}
 
 
 class Server(ThreadingHTTPServer):
-    """Serves the page at ``/`` and the result of ``state`` at ``/state``, and handles `QUERIES` and `ACTIONS`.
+    """Serves, below `url`, the page and the result of ``state`` at ``state``, and handles `QUERIES` and `ACTIONS`.
 
-    1. Other sites run in the same browser, and DNS rebinding can point their names here. A request must therefore carry
+    1. Other users of the machine can reach the port. Every path therefore starts with a key that is new on each start.
+    2. Other sites run in the same browser, and DNS rebinding can point their names here. A request must therefore carry
        this server's address in its Host header and must not be cross-site.
-    2. Only a client that has loaded the page can make changes: the page embeds a key that is regenerated on every
-       start. Without ``change`` there is no key, and the UI is read-only.
     3. The server listens only on the loopback address.
     """
 
@@ -85,18 +83,19 @@ class Server(ThreadingHTTPServer):
         change: Callable[[Any], str] | None = None,
         query: Callable[[Any], Any] | None = None,
     ) -> None:
-        """Raises OSError if the port is in use. Port 0 picks a free port."""
+        """Raises OSError if the port is in use. Port 0 picks a free one. Without ``change``, the UI is read-only."""
         super().__init__((LOOPBACK, port), RequestHandler)
         self.get_ui_state = state
         self.apply_action, self.answer_query = change, query
-        self.csrf_token = secrets.token_urlsafe(32) if change is not None else ""
+        self.key = secrets.token_hex(16)
         self.port: int = self.server_address[1]
         self.allowed_hosts = {f"{LOOPBACK}:{self.port}", f"localhost:{self.port}"}
-        self.page_html = (files(__package__) / "page.html").read_bytes().replace(b"{{key}}", self.csrf_token.encode())
+        page = (files(__package__) / "page.html").read_bytes()
+        self.page_html = page.replace(b"{{access}}", b"read" if change is None else b"change")
 
     @property
     def url(self) -> str:
-        return f"http://{LOOPBACK}:{self.port}/"
+        return f"http://{LOOPBACK}:{self.port}/{self.key}/"
 
 
 class RequestHandler(BaseHTTPRequestHandler):
@@ -105,37 +104,45 @@ class RequestHandler(BaseHTTPRequestHandler):
     timeout = 60
 
     def do_GET(self) -> None:
-        if not self._is_same_origin(allow_cross_site=self.path == "/"):
-            self._respond(403, "text/plain", b"forbidden: open the UI at its loopback address\n")
-        elif self.path == "/":
+        path = self._path_after_key()
+        if path is None or not self._is_same_origin(allow_cross_site=path == "/"):
+            self._respond(403, "text/plain", FORBIDDEN)
+        elif path == "/":
             self._respond(200, "text/html; charset=utf-8", self.server.page_html)
-        elif self.path == "/state":
+        elif path == "/state":
             self._respond(200, "application/json", json.dumps(self.server.get_ui_state(), default=repr).encode())
-        elif (parts := self.path.partition("?"))[0] in QUERIES and self.server.answer_query is not None:
+        elif (parts := path.partition("?"))[0] in QUERIES and self.server.answer_query is not None:
             try:
                 query = msgspec.convert(dict(parse_qsl(parts[2])), QUERIES[parts[0]], strict=False)
                 self._respond(200, "application/json", json.dumps(self.server.answer_query(query)).encode())
             except (msgspec.DecodeError, RayraftError) as error:
                 self._respond(400, "text/plain; charset=utf-8", str(error).encode())
         else:
-            self._respond(404, "text/plain", b"not found: the UI is at /\n")
+            self._respond(
+                404, "text/plain", b"not found: open the URL that `rayraft ui` printed, with its final slash\n"
+            )
 
     def do_POST(self) -> None:
         self.close_connection = True  # the body of a rejected request is not read
-        server, key = self.server, self.headers.get(CSRF_TOKEN_HEADER, "")
+        server, path = self.server, self._path_after_key()
         length = self.headers.get("Content-Length", "")
-        if server.apply_action is None or self.path not in ACTIONS:
+        if path is None or not self._is_same_origin():
+            self._respond(403, "text/plain", FORBIDDEN)
+        elif server.apply_action is None or path not in ACTIONS:
             self._respond(405, "text/plain", b"changes are not allowed here\n")
-        elif not self._is_same_origin() or not secrets.compare_digest(key.encode(), server.csrf_token.encode()):
-            self._respond(403, "text/plain", b"invalid key: reload the page if `rayraft ui` was restarted\n")
         elif not length.isdecimal() or int(length) > MAX_BODY_BYTES:
             self._respond(413, "text/plain", b"the request is too large or has no Content-Length\n")
         else:
             try:
-                result = server.apply_action(msgspec.json.decode(self.rfile.read(int(length)), type=ACTIONS[self.path]))
+                result = server.apply_action(msgspec.json.decode(self.rfile.read(int(length)), type=ACTIONS[path]))
                 self._respond(200, "text/plain; charset=utf-8", result.encode())
             except (msgspec.DecodeError, RayraftError) as error:
                 self._respond(400, "text/plain; charset=utf-8", str(error).encode())
+
+    def _path_after_key(self) -> str | None:
+        """Return the rest of the path, or None if it does not start with the key."""
+        key, slash, rest = self.path.removeprefix("/").partition("/")
+        return slash + rest if secrets.compare_digest(key.encode(), self.server.key.encode()) else None
 
     def _is_same_origin(self, *, allow_cross_site: bool = False) -> bool:
         """Return whether the request is same-origin. With ``allow_cross_site``, only the Host header must match."""

@@ -55,6 +55,7 @@ from rayraft.ray.admin.group import GroupActors, new_client, newest_class_report
 from rayraft.ray.admin.leader_requests import send_admin_request
 from rayraft.ray.admin.locations import record_members
 from rayraft.ray.admin.scale_and_restart import Progress, ignore_progress
+from rayraft.ray.admin.shutdown_metric import export_shutdown
 from rayraft.ray.admin.stop_snapshots import StopSnapshots
 from rayraft.ray.client import values
 from rayraft.ray.client.redirect import follow_object
@@ -484,6 +485,7 @@ class Cluster(GroupActors):
         """Implement `shutdown` for the timeout that its caller has passed, if any."""
         timeout_s, snapshot_s = (DEFAULT_SHUTDOWN_TIMEOUT, FOREVER) if limit is None else (limit, limit)
         has_snapshot, failure = self._terminate(timeout_s, snapshot_s=snapshot_s)
+        export_shutdown(self._name)
         if failure is not None:
             raise ArchiveUnavailable(
                 f"{self._name!r} has shut down, but its archive may be incomplete ({failure}). Keep its disks, and "

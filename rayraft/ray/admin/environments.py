@@ -7,6 +7,7 @@ settings. A group's new actors are therefore created by one of its existing acto
 from __future__ import annotations
 
 import logging
+import os
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, TypeVar
@@ -35,6 +36,7 @@ from rayraft.ray.startup.initial_class import open_initial_class
 from rayraft.ray.wire import OLDEST_PROTOCOL, PROTOCOL_VERSION, check_version
 
 T = TypeVar("T")
+PLUGINS_VARIABLE = "RAY_RUNTIME_ENV_PLUGINS"  # names the plugins that add keys to a runtime environment
 log = logging.getLogger("rayraft")
 READY_TIMEOUT_SECONDS = 5.0  # timeout for any of a group's actors to respond
 CREATE_TIMEOUT_SECONDS = 30.0
@@ -137,9 +139,15 @@ def checked_runtime_env(given: object) -> dict[str, Any]:
             '{"pip": ["numpy"]}, or {} for the environment of this job'
         )
     try:
-        RuntimeEnv(**given)
+        unknown = [key for key, _ in RuntimeEnv(**given).plugins()]
     except (ValueError, TypeError) as error:
         raise BadConfiguration(f"Ray rejected this runtime_env: {error}") from error
+    if unknown and not os.environ.get(PLUGINS_VARIABLE):
+        known = sorted(key for key in RuntimeEnv.known_fields if not key.startswith("_"))
+        raise BadConfiguration(
+            f"Ray would ignore {', '.join(map(repr, unknown))} in this runtime_env. Its top-level keys can be "
+            f"{', '.join(known)}. For the key of a plugin, set {PLUGINS_VARIABLE} in this process too"
+        )
     return dict(given)
 
 

@@ -18,13 +18,14 @@ from rayraft.archive.restoring import format_time
 from rayraft.errors import StateDiverged
 from rayraft.machine.sharding.reshard_request import DONE, ENDINGS, LEASE_MS
 from rayraft.machine.wire.spans import LeaderSteps
+from rayraft.raft.quorum import VoteResult, vote_result
 from rayraft.raft.types import Configuration
 from rayraft.ray.machines.placement import UNKNOWN_LOCATION, Place
-from rayraft.ray.reports import node_locations, reshard_request, status_with_newest_log
+from rayraft.ray.reports import node_locations, nodes_in_slow_command, reshard_request, status_with_newest_log
 from rayraft.ray.spec import NodeReport, NodeState, explain_no_reply
 from rayraft.replica.histograms import quantile
 from rayraft.replica.status import ReplicaStatus
-from rayraft.util.console import format_duration, format_size, make_table
+from rayraft.util.console import format_duration, format_size, make_table, plain
 
 ReportsByNode: TypeAlias = Mapping[int, NodeReport | Exception]
 
@@ -61,6 +62,7 @@ class GroupStatus:
         self.timestamp = at
         self.reports = {node: report for node, report in reports.items() if isinstance(report, NodeReport)}
         self._replica_reports = _replica_reports(reports)
+        self._busy_nodes = nodes_in_slow_command(reports)
         self.rows_by_node = {row["node"]: row for row in status_rows(reports)}
         self.running_nodes = [
             node for node, row in self.rows_by_node.items() if row["state"] == NodeState.RUNNING.value
@@ -79,6 +81,19 @@ class GroupStatus:
         """The latest membership, or None if no node is running."""
         newest = status_with_newest_log(self.reports)
         return None if newest is None else newest.configuration
+
+    @property
+    def quorum_losses(self) -> list[int]:
+        """The voters that are down, if the others are too few to elect a leader. Otherwise, none."""
+        if self.leader is not None:
+            return []
+        configuration = self.configuration or Configuration(voters=tuple(self.rows_by_node))
+        up = {node for node, report in self.reports.items() if report.state is not NodeState.FAILED}
+        up.update(self._busy_nodes)
+        voters = configuration.all_voters()
+        if vote_result(configuration, {node: node in up for node in voters}) is VoteResult.WON:
+            return []
+        return sorted(voters - up)
 
     @property
     def current_followers(self) -> set[int]:
@@ -256,18 +271,17 @@ class GroupStatus:
 
     def notes(self) -> list[str]:
         """Return the state of the archive and of a reshard, the problems and the warnings as plain text."""
-        problems = [Text.from_markup(line, emoji=False) for line in self.problem_lines()]
         return [
-            *(line.plain for line in (*self.archive_lines(), *self.reshard_lines(), *problems)),
+            *(line.plain for line in (*self.archive_lines(), *self.reshard_lines(), *self.problem_lines())),
             *self.warnings(),
         ]
 
-    def problem_lines(self, prefix: str = "") -> list[str]:
-        """Return one line of Rich markup per problem."""
-        return [
-            f"{escape(prefix)}[red]node{'s' * (len(nodes) != 1)} {', '.join(map(str, nodes))}:[/] {escape(problem)}"
-            for nodes, problem in self.problems()
-        ]
+    def problem_lines(self, prefix: str = "") -> list[Text]:
+        lines = []
+        for nodes, problem in self.problems():
+            subject = f"node{'s' * (len(nodes) != 1)} {', '.join(map(str, nodes))}:"
+            lines.append(Text.assemble(prefix, (subject, "red"), " ", plain(problem)))
+        return lines
 
     def disk_state_lines(self, prefix: str = "") -> list[Text]:
         """Return a line with the size of the object's DiskDicts, if it has any. Compactions make the nodes differ."""
@@ -291,7 +305,7 @@ class GroupStatus:
         if self.leader is None or archive_state == "fenced":
             style = "red"
         cells = group, f"{len(self.running_nodes)} of {len(self.rows_by_node)}", self.leader or "none", *cells
-        table.add_row(*(escape(str(cell)) for cell in cells), style=style)
+        table.add_row(*(plain(str(cell)) for cell in cells), style=style)
 
 
 def shard_table(name: str, groups: Mapping[str, GroupStatus], shards: int) -> Table:
@@ -312,13 +326,13 @@ def column_headers(columns: Sequence[str]) -> list[str]:
 def add_node_row(table: Table, columns: Sequence[str], row: Mapping[str, Any]) -> None:
     """Add a row for a node, colored by role."""
     style = {"leader": "bold green", "follower": ""}.get(row["role"] or "", "yellow")
-    table.add_row(*(_format_cell(column, row[column]) for column in columns), style=style)
+    table.add_row(*(plain(_format_cell(column, row[column])) for column in columns), style=style)
 
 
 def _format_cell(column: str, value: Any) -> str:
     if value is None:
         return "-"
-    return format_size(value) if column in ("disk", "memory") else escape(str(value))
+    return format_size(value) if column in ("disk", "memory") else str(value)
 
 
 def status_rows(reports: ReportsByNode) -> list[dict[str, Any]]:

@@ -79,6 +79,8 @@ class MachineStatus:
 
     def _missing_for(self, part: str) -> int:
         view, group = self._views[part], self._groups[part]
+        if group.status.quorum_losses:  # no node can be replaced
+            return 0
         leaving = [node for machine in view.leaving for node in machine.nodes]
         waiting = sum(node not in group.status.replacements for node in leaving)
         if group.placement is not None and group.placement.allow_colocated:
@@ -140,16 +142,38 @@ class MachineStatus:
     # --- output -------------------------------------------------------------------------------------------------------
 
     def problem_summary(self, now: float) -> list[tuple[str, str]]:
-        """Return plain-text lines about the draining and lost machines, each with its level: "", "warn" or "bad"."""
+        """Return plain-text lines about draining and lost machines and lost quorums, each with its level."""
         lines = []
         for machine in self.leaving:
             is_lost = self._states[machine].condition is Condition.LOST
             lines.append((self._headline(machine, now), "bad" if is_lost else "warn"))
             lines += [(f"  {action}", "") for action in _shortened(self.actions(machine))]
+        lines += [(text, "bad") for text in self.quorum_advice()]
         if missing := self.missing:
             machines = f"{missing} free machine{'s' * (missing != 1)}"
             lines.append((f"missing: {machines} that the placement of {self._name} allows", "warn"))
         return lines
+
+    def quorum_advice(self) -> list[str]:
+        """Say which groups have lost their quorum, and what to do about it."""
+        lines = []
+        for part, group in self._groups.items():
+            if down := group.status.quorum_losses:
+                nodes = [
+                    f"node {node} on {group.homes[node]}" if node in group.homes else f"node {node}" for node in down
+                ]
+                lines.append(f"{part} has no quorum, because these voters are down: {', '.join(nodes)}")
+        if not lines:
+            return []
+        has_archive = any(group.status.archive for group in self._groups.values())
+        restore = ", or restore the archive with `rayraft restore`" * has_archive
+        return [
+            *_shortened(lines),
+            "  Bring those nodes back with their disks until a majority is up. The group then resumes by itself. "
+            "New machines without those disks do not help.",
+            f"  Only if the disks are lost for good: run `rayraft shutdown {self._name}`. Then run `rayraft recover` "
+            f"on all surviving data directories{restore}. That can lose the latest commands.",
+        ]
 
     def colocation_warnings(self) -> list[str]:
         """Return a warning for each machine that holds several voters of a group whose placement forbids that."""
@@ -222,6 +246,7 @@ class MachineStatus:
         return {
             "machines": [self._machine_json(machine) for machine in self._states],
             "missing_machines": self.missing,
+            "quorum_advice": [line.strip() for line in self.quorum_advice()],
             "switch_off_draining": _answer_json(self._answer_for(draining)) if self._knows_conditions else None,
         }
 

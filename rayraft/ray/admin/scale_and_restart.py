@@ -124,7 +124,7 @@ def _grow(cluster: GroupActors, before: Configuration, nodes: int, on_progress: 
         if coming > len(learners):
             membership.wait_for_capacity(cluster, coming - len(learners), on_progress)
         while len(learners) + len(added) < coming:
-            on_progress(f"starting node {len(before.voters) + len(learners) + len(added) + 1} of {nodes}")
+            on_progress(f"starting a new node ({len(added) + 1} of {coming - len(learners)})")
             added.append(membership.add_member(cluster, membership.NewNode(), learner=True))
         on_progress(f"promoting nodes {', '.join(map(str, [*learners, *added]))}")
         membership.promote_learners(cluster, [*learners, *added], nodes)

@@ -7,6 +7,8 @@ import io
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
+from rayraft.util.text import printable
+
 if TYPE_CHECKING:
     from rich.table import Table
 
@@ -33,31 +35,27 @@ class StatusDict(dict[int, Any]):
         return group.node_table(f"group {self._name}", MEMBER_COLUMNS), group.notes()
 
     def __repr__(self) -> str:
-        from rich.console import Console
+        from rayraft.util.console import TextConsole
 
         table, notes = self._table_and_notes()
-        Console(file=(output := io.StringIO()), width=120, color_system=None, force_jupyter=False, emoji=False).print(
-            table
-        )
+        output = io.StringIO()
+        TextConsole(file=output, width=120, color_system=None, force_jupyter=False).print(table)
         lines = [*output.getvalue().splitlines(), *(line for note in notes for line in note.splitlines())]
-        return "\n".join(_escape_controls(line.rstrip()) for line in lines if line.strip())
+        return "\n".join(printable(line.rstrip()) for line in lines if line.strip())
 
     def _repr_html_(self) -> str:
         from rich.markup import render
 
         def elements(tag: str, cells: Iterable[object]) -> str:
-            return "".join(f"<{tag}>{html.escape(render(str(cell), emoji=False).plain)}</{tag}>" for cell in cells)
+            return "".join(f"<{tag}>{html.escape(str(cell))}</{tag}>" for cell in cells)
 
         table, notes = self._table_and_notes()
+        title = render(str(table.title), emoji=False)
         head = elements("th", (column.header for column in table.columns))
         rows = zip(*(column.cells for column in table.columns), strict=True)
         body = "".join(f"<tr>{elements('td', row)}</tr>" for row in rows)
         paragraphs = "".join(f"<p>{html.escape(note)}</p>" for note in notes)
         return (  # the classes keep notebooks from typesetting text between dollar signs
-            f'<div class="tex2jax_ignore mathjax_ignore"><table>{elements("caption", [table.title])}'
+            f'<div class="tex2jax_ignore mathjax_ignore"><table>{elements("caption", [title])}'
             f"<thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>{paragraphs}</div>"
         )
-
-
-def _escape_controls(text: str) -> str:
-    return "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)

@@ -93,6 +93,9 @@ def main(home: Path) -> None:
         assert until(lambda: prometheus.answers("count(max by (node) (ray_rayraft_members)) == 3"))
         until(lambda: "RayraftNodeDown" not in prometheus.firing())
         seen["alerts"] = sorted(prometheus.firing())
+        shutdown = ["shutdown", "kv", "--address", context.address_info["gcs_address"]]
+        subprocess.run([sys.executable, "-m", "rayraft.cli", *shutdown], check=True)
+        assert until(lambda: prometheus.answers('max_over_time(ray_rayraft_shut_down{group="kv"}[10m])'))
     finally:
         prometheus.process.terminate()
         prometheus.process.wait()

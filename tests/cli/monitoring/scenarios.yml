@@ -15,7 +15,7 @@ tests:
         values: "3x60"
       - series: 'ray_rayraft_disk_room_bytes{group="kv", node="1"}'
         values: "1e11x60"
-      - series: 'ray_rayraft_leader_changes_total{group="kv", node="1"}'
+      - series: 'ray_rayraft_term{group="kv", node="1"}'
         values: "1x20 2x39"
       - series: 'ray_rayraft_commit_seconds_bucket_total{group="kv", node="1", le="0.2"}'
         values: "0+100x60"
@@ -44,6 +44,54 @@ tests:
               summary: "Group kv is unavailable: it has no leader"
               description: "A majority of its nodes are down or unreachable. For details, run: rayraft status kv"
       - {eval_time: 12m, alertname: RayraftNoLeader}
+
+  - name: one group vanishes and returns, one is shut down, and one vanishes after a shutdown and a new start
+    interval: 1m
+    input_series:
+      - series: 'ray_rayraft_has_leader{group="kv", node="1"}'
+        values: "1x10 stale _x48 1x20"
+      - series: 'ray_rayraft_has_leader{group="done", node="1"}'
+        values: "1x10 stale"
+      - series: 'ray_rayraft_shut_down{group="done"}'
+        values: "_x9 1 stale"
+      - series: 'ray_rayraft_has_leader{group="again", node="1"}'
+        values: "1x50 stale _ 1x3 stale"
+      - series: 'ray_rayraft_shut_down{group="again"}'
+        values: "_x50 1 stale"
+    alert_rule_test:
+      - {eval_time: 12m, alertname: RayraftGroupVanished}
+      - eval_time: 14m
+        alertname: RayraftGroupVanished
+        exp_alerts: &vanished
+          - exp_labels: {severity: critical, group: kv}
+            exp_annotations:
+              summary: "Group kv has vanished: no node reports, and it was not shut down"
+              description: "Check the Ray cluster and its scrape targets. If Ray has lost the group, call rayraft.start again"
+      - {eval_time: 55m, alertname: RayraftGroupVanished, exp_alerts: *vanished}
+      - eval_time: 75m
+        alertname: RayraftGroupVanished
+        exp_alerts:
+          - exp_labels: {severity: critical, group: again}
+            exp_annotations:
+              summary: "Group again has vanished: no node reports, and it was not shut down"
+              description: "Check the Ray cluster and its scrape targets. If Ray has lost the group, call rayraft.start again"
+
+  - name: leaders keep crashing, while one node is cut off in an old term
+    interval: 1m
+    input_series:
+      - series: 'ray_rayraft_term{group="kv", node="1"}'
+        values: "1x5 2+1x5 7x30"
+      - series: 'ray_rayraft_term{group="kv", node="2"}'
+        values: "1x42"
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: RayraftLeaderChanges
+        exp_alerts:
+          - exp_labels: {severity: warning, group: kv}
+            exp_annotations:
+              summary: "Group kv had 6 elections in 15 minutes"
+              description: "Its machines or network are too slow, or its processes are repeatedly being killed"
+      - {eval_time: 30m, alertname: RayraftLeaderChanges}
 
   - name: a leader is killed for good
     interval: 30s

@@ -14,6 +14,7 @@ from typer.testing import CliRunner
 from rayraft.cli import app
 from rayraft.cli.monitoring import alerts
 from rayraft.cli.monitoring.dashboard import PANELS
+from rayraft.ray.admin.shutdown_metric import SHUT_DOWN_DESCRIPTION, SHUT_DOWN_METRIC
 from rayraft.ray.process.metrics import (
     ARCHIVE_GAUGES,
     COUNTERS,
@@ -32,6 +33,7 @@ REPORTED = {
     *GAUGES,
     *ARCHIVE_GAUGES,
     *MACHINE_GAUGES,
+    SHUT_DOWN_METRIC,
     FOLLOWER_LAG_METRIC,
     *(f"{name}_total" for name in COUNTERS),
     *(f"{name}_{part}_total" for name in DURATION_HISTOGRAMS for part in ("bucket", "sum")),
@@ -85,7 +87,7 @@ def test_each_dashboard_panel_computes_the_expected_value_for_a_known_load(tmp_p
     reported: dict[str, list[str]] = {
         "is_leader": ["1x60", "0x60", "0x60"],
         "members": ["3x60"] * 3,
-        "leader_changes_total": ["1x60"] * 3,
+        "term": ["1x27 3x32", "1x27 3x32", "1x60"],
         "commands_total": ["0+600x60"] * 3,
         "reads_total": ["0+240x60", "0+60x60", "0x60"],
         "open_requests": ["2x60", "0x60", "0x60"],
@@ -112,7 +114,7 @@ def test_each_dashboard_panel_computes_the_expected_value_for_a_known_load(tmp_p
     expected = {
         "Leader": [1],
         "Nodes up": [3],
-        "Leader changes (5 min)": [0],
+        "Elections (5 min)": [2],
         "Write requests": [10],
         "Read requests": [5],
         "Pending requests": [2],
@@ -169,5 +171,6 @@ def test_the_manual_names_all_metrics_and_alerts() -> None:
     texts = {f"ray_{name}": text for name, text in (GAUGES | ARCHIVE_GAUGES | MACHINE_GAUGES).items()}
     texts |= {f"ray_{name}_total": text for name, text in COUNTERS.items()}
     texts |= {f"ray_{name}_bucket_total": text for name, text in DURATION_HISTOGRAMS.items()}
+    texts[f"ray_{SHUT_DOWN_METRIC}"] = SHUT_DOWN_DESCRIPTION
     assert texts.items() <= rows.items()
     assert {*re.findall(r"alert: (\w+)", alerts()), f"ray_{FOLLOWER_LAG_METRIC}"} == {*rows} - {*texts}

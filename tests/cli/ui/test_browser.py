@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import subprocess
 import sys
 import urllib.request
@@ -42,9 +41,9 @@ def get(address: str, path: str) -> Any:
         return json.load(answer)
 
 
-def post(address: str, path: str, key: str, **action: Any) -> bytes:
+def post(address: str, path: str, **action: Any) -> bytes:
     body = json.dumps({"group": GROUP, **action}).encode()
-    with urllib.request.urlopen(urllib.request.Request(address + path, body, {"X-Rayraft-Key": key})) as answer:
+    with urllib.request.urlopen(urllib.request.Request(address + path, body)) as answer:
         return answer.read()
 
 
@@ -63,22 +62,21 @@ def test_web_ui_shows_a_group_and_acts_on_its_jobs_and_workflows(
     assert "&lt;b onclick=x&gt;bold&lt;/b&gt;" in page
     assert "<b onclick" not in page
     until(lambda: "became the leader in term" in str(told(address).get("events")))
-    key = re.findall(r'name="key" content="([^"]+)"', page)[0]
-    check_failed_job_is_requeued(address, key, coord)
-    check_stuck_workflow_shows_its_failing_step_and_is_cancelled(address, key, coord)
+    check_failed_job_is_requeued(address, coord)
+    check_stuck_workflow_shows_its_failing_step_and_is_cancelled(address, coord)
 
 
-def check_failed_job_is_requeued(address: str, key: str, coord: rayraft.Handle) -> None:
+def check_failed_job_is_requeued(address: str, coord: rayraft.Handle) -> None:
     queue = rayraft.Queue(coord, "mail", attempts=1)
     queue.put("letter", id="first")
     with pytest.raises(OSError, match="no stamp"), queue.take():
         raise OSError("no stamp")
     [job] = until(lambda: told(address).get("failed"))
-    assert post(address, "change", key, place=job["place"], order="retry", id=job["id"]) == b"queue/mail first requeued"
+    assert post(address, "change", place=job["place"], order="retry", id=job["id"]) == b"queue/mail first requeued"
     assert queue.qsize() == 1
 
 
-def check_stuck_workflow_shows_its_failing_step_and_is_cancelled(address: str, key: str, coord: rayraft.Handle) -> None:
+def check_stuck_workflow_shows_its_failing_step_and_is_cancelled(address: str, coord: rayraft.Handle) -> None:
     @rayraft.step(retries=1, interval_seconds=600)
     def charge() -> None:
         raise OSError("no route")
@@ -88,5 +86,5 @@ def check_stuck_workflow_shows_its_failing_step_and_is_cancelled(address: str, k
     [step] = get(address, f"steps?group={GROUP}&id=%22order%22")["in_flight"]
     assert (step["attempt"], "no route" in step["error"]) == (1, True)
     assert [row["run"] for row in get(address, f"runs?group={GROUP}&unfinished=true")["runs"]] == ["order"]
-    assert post(address, "cancel", key, id='"order"') == b"'order' cancelled"
+    assert post(address, "cancel", id='"order"') == b"'order' cancelled"
     assert run.status()["state"] == "cancelled"

@@ -7,10 +7,12 @@ import json
 import re
 import threading
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 
+from rayraft.cli.ui import _opened_in_browser
 from rayraft.cli.ui.server import MAX_BODY_BYTES, CancelAction, JobAction, Server
 from rayraft.errors import NoSuchGroup
 
@@ -45,11 +47,18 @@ def changing() -> Iterator[tuple[Server, list[JobAction]]]:
 
 
 def ask(
-    server: Server, path: str, host: str | None = None, method: str = "GET", body: bytes | None = None, **headers: str
+    server: Server,
+    path: str,
+    host: str | None = None,
+    method: str = "GET",
+    body: bytes | None = None,
+    prefix: str | None = None,
+    **headers: str,
 ) -> Answer:
     connection = http.client.HTTPConnection("127.0.0.1", server.port, timeout=30)
     named = {name.replace("_", "-"): value for name, value in headers.items()}
-    connection.request(method, path, body, headers={"Host": host or f"localhost:{server.port}", **named})
+    prefix = f"/{server.key}" if prefix is None else prefix
+    connection.request(method, prefix + path, body, headers={"Host": host or f"localhost:{server.port}", **named})
     answer = connection.getresponse()
     found = answer.status, dict(answer.getheaders()), answer.read()
     connection.close()
@@ -77,34 +86,52 @@ def test_cross_site_requests_and_foreign_host_headers_get_403(server: Server) ->
     assert ask(server, "/state")[1]["Cross-Origin-Resource-Policy"] == "same-origin"
 
 
+@pytest.mark.parametrize("path", ["/", "/state", "/runs?group=a", "/steps?group=a&id=x"])
+def test_every_request_needs_the_key_of_the_url(server: Server, path: str) -> None:
+    server.answer_query = repr
+    assert server.url == f"http://127.0.0.1:{server.port}/{server.key}/"
+    assert ask(server, path)[0] == 200
+    for prefix in ("", "/", f"/{server.key[:-1]}", f"/{server.key}0"):
+        code, _, body = ask(server, path, prefix=prefix)
+        assert (code, server.key.encode() in body) == (403, False)
+
+
+def test_key_reaches_the_browser_in_a_private_file(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    opened: list[str] = []
+    monkeypatch.setattr("webbrowser.open", opened.append)
+    with _opened_in_browser(server.url):
+        file = Path(opened[0].removeprefix("file://"))
+        assert server.key not in opened[0]
+        assert server.url in file.read_text()
+        assert file.stat().st_mode & 0o077 == 0
+    assert not file.exists()
+
+
 def test_read_only_server_rejects_modifying_requests(server: Server) -> None:
-    assert server.csrf_token == ""
-    assert ask(server, "/change", method="POST", X_Rayraft_Key="")[0] == 405
+    assert b'name="access" content="read"' in ask(server, "/")[2]
+    assert ask(server, "/change", method="POST")[0] == 405
     for method in ("PUT", "DELETE", "OPTIONS"):
         assert ask(server, "/state", method=method)[0] == 501
 
 
-def test_job_action_requires_the_csrf_token_and_same_origin(changing: tuple[Server, list[JobAction]]) -> None:
+def test_job_action_requires_the_key_and_same_origin(changing: tuple[Server, list[JobAction]]) -> None:
     server, done = changing
-    found = re.search(r'<meta name="key" content="([^"]+)">', ask(server, "/")[2].decode())
-    assert found is not None
-    key, wish = found[1], b'{"group": "coord", "place": "queue/mail", "order": "retry", "id": "\'<b>\'"}'
+    assert b'name="access" content="change"' in ask(server, "/")[2]
+    wish = b'{"group": "coord", "place": "queue/mail", "order": "retry", "id": "\'<b>\'"}'
     site = f"localhost:{server.port}"
     for headers in (
-        {},
-        {"X_Rayraft_Key": ("y" if key[0] == "x" else "x") + key[1:]},
-        {"X_Rayraft_Key": key, "Sec_Fetch_Site": "cross-site"},
-        {"X_Rayraft_Key": key, "Sec_Fetch_Site": "same-site"},
-        {"X_Rayraft_Key": key, "host": "example.org"},
+        {"prefix": ""},
+        {"prefix": f"/x{server.key[1:]}"},
+        {"Sec_Fetch_Site": "cross-site"},
+        {"Sec_Fetch_Site": "same-site"},
+        {"host": "example.org"},
     ):
         assert ask(server, "/change", method="POST", body=wish, **{"host": site, **headers})[0] == 403
-    assert ask(server, "/state", method="POST", body=wish, X_Rayraft_Key=key)[0] == 405
-    assert ask(server, "/change", X_Rayraft_Key=key)[0] == 404, "a GET changes nothing"
+    assert ask(server, "/state", method="POST", body=wish)[0] == 405
+    assert ask(server, "/change")[0] == 404, "a GET changes nothing"
     assert ask(server, "/change", method="OPTIONS")[0] == 501, "so a browser sends no header of another site"
     assert done == []
-    code, headers, said = ask(
-        server, "/change", method="POST", body=wish, X_Rayraft_Key=key, Sec_Fetch_Site="same-origin"
-    )
+    code, headers, said = ask(server, "/change", method="POST", body=wish, Sec_Fetch_Site="same-origin")
     assert (code, headers["Content-Type"], said) == (200, "text/plain; charset=utf-8", b"<b> begins again")
     assert done == [JobAction("coord", "queue/mail", "retry", "'<b>'")]
 
@@ -123,15 +150,15 @@ def test_invalid_or_oversized_action_request_is_rejected(
     changing: tuple[Server, list[JobAction]], wish: bytes, code: int
 ) -> None:
     server, done = changing
-    assert ask(server, "/change", method="POST", body=wish, X_Rayraft_Key=server.csrf_token)[0] == code
+    assert ask(server, "/change", method="POST", body=wish)[0] == code
     assert done == []
 
 
-def test_cancelling_a_workflow_run_requires_the_csrf_token(changing: tuple[Server, list[Any]]) -> None:
+def test_cancelling_a_workflow_run_requires_the_key(changing: tuple[Server, list[Any]]) -> None:
     server, done = changing
     action = json.dumps({"group": "coord", "id": json.dumps("a\ud800")}).encode()
-    assert ask(server, "/cancel", method="POST", body=action)[0] == 403
-    assert ask(server, "/cancel", method="POST", body=action, X_Rayraft_Key=server.csrf_token)[0] == 200
+    assert ask(server, "/cancel", method="POST", body=action, prefix="")[0] == 403
+    assert ask(server, "/cancel", method="POST", body=action)[0] == 200
     assert done == [CancelAction("coord", json.dumps("a\ud800"))]
 
 
