@@ -126,8 +126,8 @@ def _show_group(found: ObjectStatus, as_json: bool) -> None:
     for line in (*group.disk_state_lines(), *group.archive_lines(), *group.reshard_lines(), *group.problem_lines()):
         stdout_console.print(line)
     _print_warnings(warnings)
-    for line in _supervisor_activity_lines(supervision, {*group.running_nodes, *machines.explains(part)}):
-        echo(f"supervisor: {line}")
+    for activity in _supervisor_activity_lines(supervision, {*group.running_nodes, *machines.explains(part)}):
+        echo(f"supervisor: {activity}")
     _print_machines(machines)
 
 
