@@ -9,7 +9,7 @@ available_node_types:
   head:
     resources: {}
     # An Ubuntu 24.04 image. Ray's default is Ubuntu 18.04, whose glibc is too old for RocksDB's wheel.
-    node_config: &instance
+    node_config:
       InstanceType: m6i.large
       ImageId: UBUNTU-AMI
       BlockDeviceMappings: [{DeviceName: /dev/sda1, Ebs: {VolumeSize: 50}}]
@@ -18,7 +18,10 @@ available_node_types:
     max_workers: 5
     resources: {}
     labels: {pool: raft}
-    node_config: *instance
+    node_config:
+      InstanceType: m6i.large
+      ImageId: UBUNTU-AMI
+      BlockDeviceMappings: [{DeviceName: /dev/sda1, Ebs: {VolumeSize: 50}}]
 file_mounts: {~/main.py: main.py, ~/wheels: wheels}
 setup_commands:  # these replace Ray's own, so they must also select a Python
   - cloud-init status --wait || true
