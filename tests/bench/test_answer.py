@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import csv
 import io
-from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -13,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 from rich.console import Console
 
-from benchmarks import counter
+import rayraft
 from rayraft.bench import suite
 from rayraft.bench.plan import Plan
 from rayraft.bench.report.overview import trends
@@ -25,6 +24,7 @@ from rayraft.bench.sections.curve import _expected_seconds_per_size
 from rayraft.ray.machines.placement import Machine, Place
 from rayraft.testing import Sandbox
 from tests.bench.support import everything, latency, plain, quiet_stage
+from tests.bench.test_benchmark import Bank
 from tests.bench.test_overview import curve, page_of, report_of, size
 from tests.bench.test_sizes import run_curve
 
@@ -152,13 +152,12 @@ def test_time_estimate_grows_with_the_records() -> None:
     assert large > 5 * small
 
 
-def test_counter_script_reports_both_methods_and_the_call(monkeypatch: pytest.MonkeyPatch) -> None:
-    printed = io.StringIO()
-    monkeypatch.setattr(counter, "bench_session", lambda _: nullcontext(Console(file=printed, width=200)))
+def test_own_class_gets_an_answer_and_its_call_in_place_of_a_command_line() -> None:
     with Sandbox() as sandbox:
-        monkeypatch.setattr(counter, "temporary_group", lambda _, cls: nullcontext(sandbox.start(cls)))
-        counter.main(seconds=0.2)
-    details, _, summary = printed.getvalue().rpartition("Summary\n")
-    assert "rayraft.benchmark(handle.add, handle.read, seconds=0.2, arguments=...)" in details
-    assert [line.partition(":")[0] for line in summary.splitlines()[:2]] == ["add", "read"]
-    assert "with 64 callers" in summary
+        bank: Any = sandbox.start(Bank)
+        report = rayraft.benchmark(bank.deposit, arguments=("private", 1), seconds=0.2)
+    assert report.surroundings["command"] == "rayraft.benchmark(handle.deposit, seconds=0.2, arguments=...)"
+    figures, check = report.answer()
+    assert figures.startswith("deposit: ")
+    assert "with 64 callers" in figures
+    assert check == "Lost writes were not checked in deposit."

@@ -228,7 +228,7 @@ def read_mode_results(
         "calls with replies of the same size",
     )
     details = {"value_size": size, "batch": batch, "call": call, "put_rate": puts, "answers": answers, "kinds": kinds}
-    intact = not any(kind.stale for kind in kinds)
+    intact = False if any(kind.stale for kind in kinds) else None  # this section does not read every key back
     return Results(f"Read modes, {size}-byte values", rows, notes, details=details, intact=intact)
 
 
