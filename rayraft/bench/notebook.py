@@ -26,6 +26,7 @@ from rayraft.bench.sections.archive.store import with_archive_store
 from rayraft.bench.session import bench_session
 from rayraft.bench.suite import run_sections
 from rayraft.errors import RayraftError
+from rayraft.util.console import TextConsole
 
 PROGRESS_REFRESH_SECONDS: Final = 0.2
 
@@ -77,7 +78,7 @@ def run_from_file(path: str) -> None:
 def _run_here(request: Request, command: str) -> Report:
     report, sections, address = NotebookReport.of(request.plan), request.sections, request.address
     report.surroundings["command"] = command
-    stage = NotebookProgress() if Console().is_jupyter else ProgressDisplay(Console(stderr=True))
+    stage = NotebookProgress() if Console().is_jupyter else ProgressDisplay(TextConsole(stderr=True))
     session = bench_session(address, stage) if request.starts_groups else contextlib.nullcontext()
     with with_archive_store(request.plan, sections, address) as plan, session:
         try:

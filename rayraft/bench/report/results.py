@@ -19,7 +19,7 @@ from rich.text import Text
 from rayraft.bench.report.groups import GroupDescription, distinct
 from rayraft.bench.report.metrics import Metric
 from rayraft.bench.report.paths import CallPath, disturbances
-from rayraft.util.console import make_table
+from rayraft.util.console import TextConsole, make_table
 
 TEXT_WIDTH: Final = 100
 TOO_FEW_SAMPLES_FOOTNOTE: Final = "-: too few samples; p50 needs 2, p95 20, p99 100 and p99.9 1,000"
@@ -185,7 +185,7 @@ def _median_cell(cells: Sequence[Metric | str], column: str) -> Metric | str:
 def as_text(show: Callable[[Console], None]) -> str:
     """Capture console output as plain text."""
     file = io.StringIO()
-    show(Console(file=file, width=TEXT_WIDTH, force_jupyter=False, color_system=None))
+    show(TextConsole(file=file, width=TEXT_WIDTH, force_jupyter=False, color_system=None))
     return "\n".join(line.rstrip() for line in file.getvalue().splitlines()).strip("\n")
 
 
