@@ -650,9 +650,10 @@ class LeaderRole:
                 active[node] = False
         if vote_result(configuration, active) is not VoteResult.WON:
             silent = sorted(node for node in configuration.all_voters() if not active.get(node))
-            raise ChangeRefused(
-                f"no quorum of the new voters is responding (unreachable: {silent}). Start those nodes first"
-            )
+            remedy = "Start those nodes first"
+            if set(configuration.witnesses) - set(self._raft.configuration.witnesses):
+                remedy = "A new witness responds only after it has joined, so first add or start a node with data"
+            raise ChangeRefused(f"no quorum of the new voters is responding (unreachable: {silent}). {remedy}")
         added_voters = configuration.all_voters() - self._raft.configuration.all_voters()
         for node in added_voters:
             progress = self.progress.get(node)

@@ -965,3 +965,19 @@ def test_pending_reads_complete_when_a_removal_shrinks_the_quorum() -> None:
     group.run(0.2)
     assert voters(group, 1) == (1, 2, 3)
     assert [token for state in group.nodes[1].reads for token in state.tokens] == ["first", "second", "third"]
+
+
+def test_witness_of_a_single_full_node_is_replaced_after_adding_a_full_node() -> None:
+    group = led_by_1(2)
+    group.join(3)
+    change_and_settle(group, MembershipChange(ChangeKind.ADD_WITNESS, 3))
+    change_and_settle(group, remove(2))
+    with pytest.raises(ChangeRefused, match="first add or start a node with data"):
+        group.change(MembershipChange(ChangeKind.ADD_WITNESS, 4), remove(3))
+    group.join(5)
+    change_and_settle(group, learn(5))
+    change_and_settle(group, add(5))
+    group.join(6)
+    change_and_settle(group, MembershipChange(ChangeKind.ADD_WITNESS, 6), remove(3))
+    change_and_settle(group, remove(5))
+    assert (group[1].configuration.voters, group[1].configuration.witnesses) == ((1, 6), (6,))
