@@ -17,7 +17,9 @@ def on_files(files: Files, config: Any) -> Files:
         files.append(File.generated(config, on_site, content=text))
     for notebook in sorted((ROOT / "notebooks").glob("*.ipynb")):
         files.append(File.generated(config, f"notebooks/{notebook.name}", abs_src_path=str(notebook)))
-    for example in sorted([*ROOT.glob("examples/*.py"), *ROOT.glob("examples/deploy/*.*")]):
+    for example in sorted([*ROOT.glob("examples/*.py"), *ROOT.glob("examples/deploy/*")]):
+        if example.is_dir():  # such as __pycache__
+            continue
         # The site excludes other Python files, such as these hooks.
         included = InclusionLevel.INCLUDED
         on_site = example.relative_to(ROOT).as_posix()
