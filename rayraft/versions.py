@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-__version__ = "1.3.0"
+__version__ = "2.0.0"
 Record = TypeVar("Record", bound=type)
 
 
