@@ -47,7 +47,8 @@ def events(
     """Show a group's recent elections, membership changes, drains, snapshots and failures.
 
     Each node stores its own events on disk, timestamped by its own clock. This command merges the events of all nodes,
-    across all shards of a sharded object. By default it covers the last week.
+    across all shards of a sharded object. By default it covers the last week, of which a node keeps at most
+    10,000 events.
     """
     timeline: list[tuple[MergedEvent, str]] = []
     unreachable: list[tuple[str, int]] = []
