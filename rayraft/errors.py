@@ -93,7 +93,7 @@ class FlowStopped(RayraftError):
 
 
 class FlowTimeout(RayraftError, futures.CancelledError):
-    """A workflow run was canceled because it exceeded its timeout.
+    """A workflow run was cancelled because it exceeded its timeout.
 
     This is not a TimeoutError, which `Flow.result` raises while the run is still in progress.
     """
