@@ -222,6 +222,8 @@ class Node:
         self.effects.iteration_seconds = 0.0
         snapshotter = DelayedSnapshotter(self.snapshots, world.plan.snapshot_delay, world.scheduler)
         self.machine = CheckedMachine(self, self.installation.on_start())
+        if world.plan.has(Feature.KEYS):  # `rayraft.start` records the rules in the initial state of a user's class
+            self.machine.sessions.rules = LATEST_RULES
         try:
             self._open_disk()
             replica = Replica(

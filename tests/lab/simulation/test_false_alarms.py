@@ -46,6 +46,16 @@ def test_removed_node_may_crash_while_rejecting_requests() -> None:
     assert not node.alive
 
 
+def test_member_may_be_lost_before_it_has_reported_its_rules() -> None:
+    """Commands with idempotency keys do not wait for its report, because the initial state records the rules."""
+    plan = next(iter(plans_with(0, Feature.KEYS, nodes=3, seconds=5.0)))
+    simulation = Simulation(replace(plan, faults=(), admin_operations=(), witnesses=0))
+    lost = simulation.world.nodes[3]
+    lost.destroy_disk("its disk was wiped", lost.wipe_disk)
+    simulation.run()
+    assert simulation.keyed_results
+
+
 def test_deposed_leader_may_crash_before_it_sees_its_lease_expire() -> None:
     world, leader, replica = idle_group()
     world.invariants.leader_by_term[replica.raft.term + 1] = leader.id % 3 + 1
@@ -133,6 +143,12 @@ PLANTS = {
         "_check_commit",
         "memory.current_leader_term",
         "raft.term",
+    ),
+    test_member_may_be_lost_before_it_has_reported_its_rules: (
+        Node,
+        "start",
+        "sessions.rules = LATEST_RULES",
+        "sessions",
     ),
     test_stale_read_may_be_answered_late_if_it_is_linearizable: (Invariants, "on_read_reply", "min(committed, ", "("),
     test_archive_may_lag_while_it_repairs_a_loss: (
