@@ -17,6 +17,7 @@ from rayraft.machine.coordination.runs import RUNS
 from rayraft.machine.coordination.workflows import Workflows
 from rayraft.testing import Sandbox
 from rayraft.workflows import foreign_jobs
+from rayraft.workflows.effects.holdings import RunHoldings
 from tests.support import until
 from tests.workflows.support import anew, do, kept, log  # noqa: F401
 
@@ -269,15 +270,22 @@ def test_resumed_run_has_each_job_once(sandbox: Sandbox, coord: Handle, jobs: Qu
     assert contents(jobs) == ["d"]
 
 
-def test_retry_stops_if_another_worker_has_got_the_returned_job(sandbox: Sandbox, coord: Handle, jobs: Queue) -> None:
+def test_retry_stops_if_another_worker_has_got_the_returned_job(
+    sandbox: Sandbox, coord: Handle, jobs: Queue, monkeypatch: pytest.MonkeyPatch
+) -> None:
     run = consumer(sandbox, jobs, coord)
     run.terminate()
     assert jobs.get() == "b"
-    run.retry()
-    with pytest.raises(rayraft.FlowStopped, match="no longer holds its job"):
-        run.result()
-    until(lambda: jobs.qsize() == 2, "the other job to return")
-    assert contents(jobs) == [*"cd"]
+    unclosed: list[RunHoldings] = []
+    with monkeypatch.context() as patch:  # a worker may clean up long after it has reported the failure
+        patch.setattr(RunHoldings, "close", lambda holdings: unclosed.append(holdings))
+        run.retry()
+        with pytest.raises(rayraft.FlowStopped, match="no longer holds its job"):
+            run.result()
+        queued = contents(jobs)
+    for holdings in unclosed:
+        holdings.close()
+    assert queued == [*"cd"]
 
 
 def test_returned_job_keeps_its_id(sandbox: Sandbox, coord: Handle) -> None:

@@ -142,8 +142,10 @@ class RunGrant(Holding):
         return response
 
     def put_back_foreign(self) -> None:
+        """Give a job back to another coordinator, and wait until it is in its queue."""
         if self.foreign is not None:
             self.foreign._end("put_back")
+            take_steps(self.foreign._mailbox.flush(self.request.coordinator))
             self.foreign = None
 
     def update(self, answer: Any) -> None:

@@ -299,6 +299,7 @@ class RunHoldings:
         if not any(are_sequential(key, grant.key) for key in [*run.gate.unreplayed_steps, *queries]):
             grant.release("put_back")
             return INTERRUPTED
+        grant.put_back_foreign()  # before the failure is visible, so that a retry finds the queue in order
         take_steps(run.recorder.call_with_retries(run.coordinator.put_back, grant.ticket))
         raise run.halt(
             f"the run {run.name!r} no longer holds its job from {grant.request.place!r}, and cannot take it again: "
