@@ -319,7 +319,7 @@ class NodeService:
         return self._disk.spec
 
     def events(self) -> list[tuple[float, str, bool]]:
-        """Return the events that this node recorded during the last week."""
+        """Return the events that this node still keeps."""
         return [tuple(event) for event in read_events(self._disk.spec.directory)]  # type: ignore[misc]
 
     def record_events(self, events: Sequence[tuple[float, str]]) -> None:
