@@ -28,6 +28,7 @@ from rayraft.machine.code.classes import (
     not_loadable_error,
 )
 from rayraft.machine.code.global_state import GlobalState
+from rayraft.machine.code.modules import is_trusted
 from rayraft.machine.code.purpose import Purpose
 from rayraft.machine.code.unsaved_items import UnsavedItems
 from rayraft.machine.code.used_classes import classes_in_state
@@ -95,7 +96,7 @@ class Instance:
         self.marks = marked_methods(cls)
         self.routes = {name: route for name, mark in self.marks.items() if (route := method_route(mark)) is not None}
         self.guards = method_guards(cls, self.marks)
-        self.is_built_in = _is_built_in(cls)
+        self.is_built_in = is_trusted(cls)
         if not self.is_built_in:
             redirect_sources()
         self.class_state = self._class_state_by_class.setdefault(cls, ClassState(cls, empty=self.is_built_in))
@@ -117,7 +118,7 @@ class Instance:
     def load_packed_class(self, packed: bytes) -> LoadedClass:
         with current_rows(None):  # a DiskDict in a global variable or a default is not part of the state
             loaded = load_class(packed, self.initial_class.cls)
-        if not _is_built_in(loaded.cls):
+        if not is_trusted(loaded.cls):
             redirect_sources()  # its migration runs before it becomes the current class
         is_initial = loaded.cls is self.initial_class.cls and not loaded.names.successors
         return replace(self.initial_class, values=loaded.values) if is_initial else loaded
@@ -238,10 +239,6 @@ class Instance:
         assert self.is_blank or self.obj is not None, "1: there is an object"
         assert self.class_state is self._class_state_by_class[self.cls], "2: the class state is the current class's"
         assert self.routes.keys() <= self.marks.keys(), "2: only marked methods have routes"
-
-
-def _is_built_in(cls: type) -> bool:
-    return cls.__module__.startswith("rayraft.")
 
 
 def describe_constructor_error(error: Exception) -> str:

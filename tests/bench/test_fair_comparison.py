@@ -21,6 +21,9 @@ from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.report.curve_plot import points_until_saturation
 from rayraft.bench.sections.curve import Curve, curve_results, measure_curves
+from rayraft.bench.sections.programs import classes
+from rayraft.machine.keyvalue import KeyValue
+from rayraft.ray.startup.initial_class import NodeMachine
 from tests.bench.support import metrics, peer_shapes, rounds_of
 
 STAGE = ProgressDisplay(Console(quiet=True))
@@ -111,3 +114,9 @@ def test_stored_point_with_many_late_calls_is_not_plotted() -> None:
     on_time, late = [{**point, "late": 0}], [{**point, "late": 500}]
     assert not points_until_saturation([late, late, on_time])
     assert [one.samples for one in points_until_saturation([late, on_time, on_time])] == [4000]
+
+
+@pytest.mark.parametrize("cls", [classes.Buffer, classes.JobTable, classes.ParameterServer])
+def test_classes_that_stand_for_a_users_class_pay_for_its_checks(cls: type) -> None:
+    assert NodeMachine(cls).has_user_class
+    assert not NodeMachine(KeyValue).has_user_class

@@ -26,7 +26,7 @@ from rayraft.machine.code.canonical import forget_canonical_class
 from rayraft.machine.code.class_parts import DEFINITION_ATTRIBUTE, ClassParts, Definition, PickledClass, definitions_of
 from rayraft.machine.code.definition import STAMP_ATTRIBUTE
 from rayraft.machine.code.known_prefixes import KnownPrefixes
-from rayraft.machine.code.modules import MAIN_MODULE
+from rayraft.machine.code.modules import MAIN_MODULE, is_trusted
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.argument_unpickler import ArgumentUnpickler
 from rayraft.machine.pickling.unpickling import ShippedClasses, load_without_prefix, needs_no_class_mapping
@@ -72,7 +72,7 @@ class ArgumentClasses:
 
     def bind(self, owner: type, shipped: ShippedClasses, find_in_state: Callable[[], Iterable[type]]) -> None:
         """Serve the group's class ``owner``. ``find_in_state`` returns the by-value classes that its object uses."""
-        self._is_enabled = not owner.__module__.startswith("rayraft.")
+        self._is_enabled = not is_trusted(owner)
         self._owner_name, self._shipped, self._find_in_state = owner.__name__, shipped, find_in_state
         self._update_call_names()
 

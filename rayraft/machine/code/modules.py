@@ -382,3 +382,11 @@ def _was_loaded_from_source(module: ModuleType, source: Source) -> bool:
     if not file:
         return not source.file and hasattr(module, "__path__")
     return source.text is not None and _read_source(file) == source.text and Path(file).stat().st_mtime < IMPORT_TIME
+
+
+def is_trusted(cls: type) -> bool:
+    """Return whether a class is rayraft's own, so that nodes skip the checks that a user's class needs.
+
+    The benchmarks' classes stand for a user's, so they pay for those checks.
+    """
+    return cls.__module__.startswith("rayraft.") and not cls.__module__.startswith("rayraft.bench.")
