@@ -10,6 +10,7 @@ import pickle
 import struct
 from collections.abc import Callable
 from functools import lru_cache
+from pathlib import PurePosixPath, PureWindowsPath
 from typing import Any
 
 import cloudpickle
@@ -29,6 +30,14 @@ _STANDARD_TYPES = {
     "decimal": {"Decimal"},
     "fractions": {"Fraction"},
     "uuid": {"UUID"},
+}
+# Equal paths can have different pickles, even in one version of Python. Every platform can build the pure classes.
+_PATH_MODULES = "pathlib", "pathlib._local"
+_PURE_PATHS = {
+    "PosixPath": PurePosixPath,
+    "PurePosixPath": PurePosixPath,
+    "WindowsPath": PureWindowsPath,
+    "PureWindowsPath": PureWindowsPath,
 }
 # The `struct` format of each NumPy scalar type.
 _NUMPY_FORMATS = {"i1": "b", "i2": "h", "i4": "i", "i8": "q", "u1": "B", "u2": "H", "u4": "I", "u8": "Q"}
@@ -138,6 +147,8 @@ class _OutlineUnpickler(pickle.Unpickler):
         is_function_builder = module == "cloudpickle.cloudpickle" and name in _FUNCTION_BUILDERS
         if is_function_builder and not APPLY_CONTEXT.predates(COMPARISON_RULES):
             return _FUNCTION_BUILDERS[name]
+        if module in _PATH_MODULES and name in _PURE_PATHS and not APPLY_CONTEXT.predates(COMPARISON_RULES):
+            return _PURE_PATHS[name]
         if name == "scalar" and module.startswith("numpy."):
             return _numpy_scalar
         return stub_for_class(*stored_name(module, name))  # a value equals the one that an earlier version pickled

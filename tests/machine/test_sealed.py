@@ -8,6 +8,7 @@ import sys
 from dataclasses import dataclass
 from decimal import Decimal
 from fractions import Fraction
+from pathlib import Path, PurePosixPath, PureWindowsPath
 from types import ModuleType
 from typing import Any
 
@@ -15,11 +16,12 @@ import numpy
 import pytest
 
 from rayraft.errors import Unreadable
+from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.calls import decode_call, decode_results, encode_call, unwrap_result
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.sealed import Sealed, number, same
-from rayraft.machine.wire.requests import pack_calls
+from rayraft.machine.wire.requests import COMPARISON_RULES, pack_calls
 from tests.machine.support import for_both_stores, restored, saved
 
 
@@ -62,12 +64,26 @@ class Store:
         ([Point(1), [Point(2)]], [Point(1), [Point(3)]], False),
         (datetime.timedelta(1), datetime.timedelta(hours=24), True),
         (Point(1), None, False),
+        (Path("a"), Path("b"), False),
+        (Path("a"), "a", False),
+        (PureWindowsPath("C:/a"), PureWindowsPath("c:/A"), True),
+        (PureWindowsPath("a"), PurePosixPath("a"), False),
     ],
 )
 def test_pickled_opaque_values_compare_by_value(one: Any, other: Any, equal: bool) -> None:
     assert same(seal(one), seal(other)) is equal
     assert same(one, seal(other)) is equal
     assert same(seal(one), other) is equal
+
+
+@pytest.mark.parametrize("module", [b"pathlib", b"pathlib._local"])
+def test_equal_paths_with_different_pickles_are_the_same(module: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+    split = Sealed(b"cpathlib\nPosixPath\n(V/\nVa\nVb\ntR.")  # the arguments that Python 3.12 stores
+    joined = Sealed(b"c%s\nPosixPath\n(V/a\nVb\ntR." % module)  # those of 3.13 for Path("/a") / "b"
+    assert same(split, joined)
+    monkeypatch.setattr(APPLY_CONTEXT, "services", object())
+    monkeypatch.setattr(APPLY_CONTEXT, "rules", COMPARISON_RULES - 1)
+    assert not same(split, joined)  # an old log replays as it ran
 
 
 @for_both_stores
