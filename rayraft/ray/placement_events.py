@@ -17,6 +17,7 @@ from rayraft.ray.machines.placement import Place
 from rayraft.ray.machines.view import Condition, MachineState, MachineView
 
 _SUBJECT = re.compile(r"machine \S+ |node \d+ (moved from machine |on machine \S+ was replaced |on machine )")
+_SERVICE = re.compile(r"machine (\S+) (began draining|is back in service)")
 # A node's role, as the event that announces it. Every voter but the founding ones was a learner first.
 _LEARNER, _VOTER, _WITNESS = "became a learner", "was promoted to voter", "became a witness"
 _REMOVED = "was removed from the group"
@@ -63,6 +64,12 @@ def describe_machine_changes(history: Iterable[str], view: MachineView) -> Itera
         is_relevant = before is not None if machine.condition is Condition.UP else bool(nodes)
         if is_relevant and what != before:
             yield what
+
+
+def drained_machines(history: Iterable[str]) -> frozenset[str]:
+    """Return the names of the machines that began draining in ``history``, and have not been back in service since."""
+    is_drained = {match[1]: match[2] == "began draining" for what in history if (match := _SERVICE.match(what))}
+    return frozenset(name for name in is_drained if is_drained[name])
 
 
 def _describe_machine(machine: MachineState) -> str:

@@ -10,7 +10,7 @@ from rayraft.raft.types import NO_NODE, NodeId
 from rayraft.ray.admin.actors import errors_by_node, gather
 from rayraft.ray.admin.cluster import Cluster
 from rayraft.ray.machines.view import MachineView
-from rayraft.ray.placement_events import describe_machine_changes, subject_of
+from rayraft.ray.placement_events import describe_machine_changes, drained_machines, subject_of
 from rayraft.storage.event_log import RETENTION_SECONDS, Event
 
 RESPONSE_TIMEOUT_SECONDS = 10.0
@@ -71,6 +71,9 @@ class PlacementHistory:
 
     def __init__(self) -> None:
         self._events: list[Event] = []  # kept for new nodes, and for a time when no node is reachable
+
+    def drained_machines(self) -> frozenset[str]:
+        return drained_machines(event.what for event in self._events)
 
     def update(
         self, logs: Mapping[NodeId, Sequence[tuple[float, str, bool]]], view: MachineView, now: float

@@ -78,6 +78,10 @@ class MachineMonitor:
         roster = self._roster
         return roster is not None and roster.actors.keys() == set(nodes)
 
+    def drained_machines(self) -> frozenset[str]:
+        """Return the machines that the event logs last saw draining, also under an earlier supervisor."""
+        return self._history.drained_machines()
+
     def _run(self) -> None:
         while not self._stopped.is_set():
             try:

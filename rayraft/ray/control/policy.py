@@ -17,6 +17,7 @@ another stopped. Invariants, which `check_invariants` verifies:
 7. A member whose disk is on another machine moves there and is not replaced. A serving member moves only while a
    majority of the voters is healthy without it; otherwise it is replaced.
 8. A retired learner can never run again, so it is removed and not replaced.
+9. The only voter that is removed without a replacement is a draining witness beside a single full voter.
 """
 
 from __future__ import annotations
@@ -151,6 +152,7 @@ class Action(enum.Enum):
     FINISH_REPLACEMENT = "replacing node {node} with node {successor}"
     WITHDRAW_REPLACEMENT = "removing node {node}, a replacement that is no longer needed or usable"
     REMOVE_LEARNER = "removing node {node}, a learner that could not be added"
+    REMOVE_WITNESS = "removing node {node}, a draining witness whose loss would stop the group's only full node"
     STOP_NON_MEMBER = "stopping the actor of node {node}, which is not a member"
     RETIRE_DISK = "marking the disk of node {node}, which was removed while it was down"
 
@@ -223,6 +225,8 @@ def _change_members(view: GroupView, rules: Rules, now: float) -> Decision:
     for member in view.members:
         if member.disk_is_retired and not member.is_voter:
             return Decision(RepairOperation(Action.REMOVE_LEARNER, member.node))
+    if rules.replace_after is not None and (witness := _draining_witness_of_two_voters(view)) is not None:
+        return Decision(RepairOperation(Action.REMOVE_WITNESS, witness.node))
     for member in view.members:
         if member.disk_is_on_other_machine and _majority_is_healthy(view, member.node):
             return Decision(RepairOperation(Action.MOVE_NODE, member.node))
@@ -237,6 +241,17 @@ def _change_members(view: GroupView, rules: Rules, now: float) -> Decision:
     if next_one.operation is not None:
         return next_one
     return Decision(begun.operation, (*next_one.notes, *begun.notes), next_one.note_node_ids)
+
+
+def _draining_witness_of_two_voters(view: GroupView) -> Member | None:
+    """Return a witness that can only be removed, because a quorum would need its replacement before that has joined.
+
+    Two voters tolerate no failure, so the full node alone keeps every copy and is more available.
+    """
+    voters = [member for member in view.members if member.is_voter]
+    if len(voters) != 2:
+        return None
+    return next((voter for voter in voters if voter.health is Health.DRAINING and not voter.can_be_leader), None)
 
 
 def operations_of(view: GroupView, decision: Decision) -> list[RepairOperation]:
@@ -452,11 +467,16 @@ def check_invariants(view: GroupView, rules: Rules, now: float, decision: Decisi
     if operation.action is Action.REMOVE_LEARNER:
         assert members[operation.node].disk_is_retired, "8: it has retired"
         assert not members[operation.node].is_voter, "8: it is a learner"
+    if operation.action is Action.REMOVE_WITNESS:
+        assert members[operation.node].is_drained, "9: it is draining"
+        assert not members[operation.node].can_be_leader, "9: it is a witness"
+        assert len(voters) == 2, "9: one other voter is left"
     if operation.action in (
         Action.BEGIN_REPLACEMENT,
         Action.FINISH_REPLACEMENT,
         Action.WITHDRAW_REPLACEMENT,
         Action.REMOVE_LEARNER,
+        Action.REMOVE_WITNESS,
     ):
         assert view.has_leader, "1: a leader can commit the change"
         assert not view.is_reconfiguring, "1: one change at a time"

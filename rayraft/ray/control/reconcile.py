@@ -6,6 +6,7 @@ import contextlib
 import math
 import threading
 import time
+from collections.abc import Container
 from dataclasses import dataclass, field, replace
 
 from rayraft.errors import DamagedLog, DamagedSnapshot, LostDisk, MembershipRefused, NoQuorum, WrongDirectory
@@ -50,6 +51,7 @@ DRAIN_SNAPSHOT_SECONDS = 600.0
 CATCH_UP_WAIT_SECONDS = 10.0
 # How long to wait for a worker machine before a node of a serving group moves to the head.
 MOVE_TO_HEAD_DELAY_SECONDS = 60.0
+PAST_DEADLINE = 0.0  # for a drained machine that left before this supervisor started
 _DISK_DAMAGE_ERRORS = (LostDisk, WrongDirectory, DamagedLog, DamagedSnapshot)
 
 
@@ -70,14 +72,18 @@ class SupervisorCache:
     disks_to_retire: dict[NodeId, Disk] = field(default_factory=dict)  # disks of removed nodes
     unresponsive_periods: dict[NodeId, UnresponsivePeriod] = field(default_factory=dict)
     snapshotted_for_drain: set[NodeId] = field(default_factory=set)
-    # The deadlines of the nodes whose machines are draining, or were when they left. Only the latter are lost with the
-    # cache; those nodes then wait like any node that is down.
+    # The deadlines of the nodes whose machines are draining, or were when they left.
     drain_deadlines: dict[NodeId, float] = field(default_factory=dict)
 
-    def track_drains(self, machines: MachineView) -> None:
+    def track_drains(self, machines: MachineView, recorded: Container[str] = ()) -> None:
+        """``recorded`` names the machines that the event logs last saw draining, possibly before this cache existed."""
         known, self.drain_deadlines = self.drain_deadlines, {}
+        # A machine that has left cannot be surveyed. If others have volumes, its node must wait for its own.
+        has_no_volumes = set(self.disk_outlives_machine.values()) == {False}
         for machine in machines.leaving:
             for node in machine.nodes:
+                if has_no_volumes and machine.name in recorded:
+                    known.setdefault(node, PAST_DEADLINE)
                 last_seen = known.get(node) if machine.condition is Condition.LOST else machine.drain_deadline
                 if last_seen is not None:
                     self.drain_deadlines[node] = last_seen
@@ -98,7 +104,7 @@ class SupervisorCache:
 class ReconcilePass:
     """One observation of the group, and the operations that may follow from it."""
 
-    def __init__(self, cluster: Cluster, cache: SupervisorCache) -> None:
+    def __init__(self, cluster: Cluster, cache: SupervisorCache, drained_machines: Container[str]) -> None:
         self._cluster, self._cache = cluster, cache
         self._reports = received_reports(cluster.status(REPLY_TIMEOUT_SECONDS))
         stored = current_group_record(cluster.name, self._reports)
@@ -119,7 +125,7 @@ class ReconcilePass:
         self._machines = alive_machines(template.placement.label)
         self._homes = {node: home for node in configuration.members() if (home := self._location_of(node)) is not None}
         self._machine_view = view_machines(self._machines, template.placement, self._homes)
-        cache.track_drains(self._machine_view)
+        cache.track_drains(self._machine_view, drained_machines)
         self._leader = leader.leader if leader is not None else NO_NODE
         self._lagging_nodes = set() if leader is None else membership.lagging_nodes(leader)
         self._group_record = self._make_record(stored)
@@ -389,7 +395,7 @@ class ReconcilePass:
                     membership.begin_replacement(cluster, new)
             case Action.FINISH_REPLACEMENT:
                 self._finish_replacement(node, operation.successor_node)
-            case Action.WITHDRAW_REPLACEMENT | Action.REMOVE_LEARNER:
+            case Action.WITHDRAW_REPLACEMENT | Action.REMOVE_LEARNER | Action.REMOVE_WITNESS:
                 with contextlib.suppress(membership.MembershipChanged):  # a client may have promoted the node
                     membership.remove_member(cluster, node, OPERATION_TIMEOUT_SECONDS, decided_for=self.configuration)
             case Action.STOP_NON_MEMBER:

@@ -132,7 +132,7 @@ class GroupSupervisor:
                 nodes = find_nodes(self._group, groups)
                 self._binding.bind_to_running()
                 cluster = Cluster(self._group, self._binding.check(self._group, nodes), self._binding)
-                inspection = ReconcilePass(cluster, self._cache)
+                inspection = ReconcilePass(cluster, self._cache, self._machine_monitor.drained_machines())
                 self._machine_monitor.follow(inspection.roster())
                 self.needs_balancer = is_shard(self._group) or cluster._shard_count > 1 or cluster._is_resharding
                 if not self._stopped.is_set():

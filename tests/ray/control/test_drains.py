@@ -138,7 +138,7 @@ class World:
             assert not self.view.on_draining_machines([new, *self.preferred]), "no draining node regains leadership"
         elif operation.action is Action.BEGIN_REPLACEMENT:
             self._begin(old)
-        elif operation.action is Action.WITHDRAW_REPLACEMENT:
+        elif operation.action in (Action.WITHDRAW_REPLACEMENT, Action.REMOVE_WITNESS):
             self._change(removed=old)
         else:
             assert operation.action is Action.FINISH_REPLACEMENT
@@ -267,3 +267,14 @@ def test_only_a_machine_that_left_after_a_drain_is_not_waited_for(was_drained: b
     world.add_machine()
     world.run(30)
     assert world.configuration.voters == voters
+
+
+@pytest.mark.parametrize("drained", [[2], [1, 2]])
+def test_single_full_node_outlives_the_drain_of_its_witness(drained: list[NodeId]) -> None:
+    world = World(random.Random(0), replicas=1, witnesses=1)
+    world.add_machine()
+    for node in drained:
+        world.drain(world.nodes[node].home)
+    world.run(2 * NOTICE_SECONDS)
+    assert world.shape() == (1, 0, 0)
+    assert world.copies() == 1

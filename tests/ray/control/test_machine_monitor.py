@@ -104,6 +104,24 @@ def test_drain_and_loss_are_seen_between_passes_and_the_metrics_return_to_zero(w
     assert [world.log_of(node) for node in (1, 2, 3)] == [[DRAINING, LOST, BACK]] * 3
 
 
+def test_new_supervisor_recalls_a_drain_until_the_machine_is_back(world: World) -> None:
+    def recalled() -> frozenset[str]:
+        world.restart_supervisor()
+        world.run_pass()
+        return world.monitor.drained_machines()
+
+    world.deadlines[3] = time.time() + 120
+    world.wait()
+    del world.deadlines[3]
+    assert recalled() == {"m3"}
+    assert world.log_of(1)[-1] == LOST
+    assert recalled() == {"m3"}
+    world.deadlines[3] = None
+    world.run_pass()
+    del world.deadlines[3]
+    assert recalled() == set()
+
+
 def test_machine_that_leaves_after_its_nodes_is_not_reported_as_lost(world: World) -> None:
     """The supervisor is still busy with the replacement, so its roster lists the node."""
     removed = "node 3 on machine m3 was removed from the group"

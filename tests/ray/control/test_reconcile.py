@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
@@ -30,8 +30,14 @@ def look(monkeypatch: pytest.MonkeyPatch) -> Look:
     monkeypatch.setattr(reconcile, "current_group_record", lambda *_: None)
     monkeypatch.setattr(reconcile, "gather", lambda *_: {})
 
-    def run(deadlines: Mapping[int, float | None], replacements: Mapping[NodeId, NodeId] = {}) -> ReconcilePass:
-        """``deadlines`` has an entry for each live machine."""
+    def run(
+        deadlines: Mapping[int, float | None],
+        replacements: Mapping[NodeId, NodeId] = {},
+        drained: Container[str] = (),
+        volumes: Sequence[bool] = (),
+    ) -> ReconcilePass:
+        """``deadlines`` has an entry for each live machine. ``volumes`` is the survey of machines 1, 2 and so on."""
+        cache.disk_outlives_machine |= {Place("", str(n)): is_volume for n, is_volume in enumerate(volumes, 1)}
         machines = [Machine(Place("", str(n)), str(n), "", {}, (str(n),), at) for n, at in deadlines.items()]
         monkeypatch.setattr(reconcile, "alive_machines", lambda label: machines)
         configuration = Configuration(voters=(1, 2, 3), learners=tuple(replacements))
@@ -45,7 +51,7 @@ def look(monkeypatch: pytest.MonkeyPatch) -> Look:
                 report = NodeReport(node, NodeState.RUNNING, None, None, 1, "", {}, "", 0, 0, replica)
                 reports[node] = replace(report, home=home, places=homes)
         cluster: Any = SimpleNamespace(name="g", nodes=list(homes), status=lambda _: reports, actor=Mock())
-        return ReconcilePass(cluster, cache)
+        return ReconcilePass(cluster, cache, drained)
 
     return run
 
@@ -65,6 +71,17 @@ def test_node_whose_drained_machine_has_left_is_replaced_as_soon_as_a_machine_is
     assert next_operation(look({1: None, 2: None})) is None
     assert next_operation(look({1: None, 2: None, 4: DEADLINE})) is None
     assert next_operation(look({1: None, 2: None, 4: None})) == RepairOperation(Action.BEGIN_REPLACEMENT, 3)
+
+
+def test_new_supervisor_replaces_a_node_at_once_only_if_its_machine_left_after_a_drain(look: Look) -> None:
+    machines = {1: None, 2: None, 4: None}
+    assert next_operation(look(machines, drained={"2", "5"}, volumes=[False, False])) is None
+    assert next_operation(look(machines, drained={"3"})) == RepairOperation(Action.BEGIN_REPLACEMENT, 3)
+
+
+@pytest.mark.parametrize("volumes", [[], [True, True], [False, True]])
+def test_new_supervisor_waits_for_a_drained_disk_that_may_be_a_volume(look: Look, volumes: list[bool]) -> None:
+    assert next_operation(look({1: None, 2: None, 4: None}, drained={"3"}, volumes=volumes)) is None
 
 
 def test_drain_is_forgotten_when_the_machine_returns(look: Look) -> None:
