@@ -10,6 +10,7 @@ import asyncio
 import copyreg
 import gc
 import queue
+import sys
 import threading
 from collections import Counter, deque
 from collections.abc import Iterator
@@ -66,7 +67,9 @@ def _count_with_blocks() -> Counter[int]:
     """
     blocks: Counter[int] = Counter()
     for coroutine in _coroutines():
-        for held, following in pairwise([*gc.get_referents(coroutine), None]):
+        # In Python 3.10, the stack belongs to the coroutine's frame.
+        stack_owner = coroutine if sys.version_info >= (3, 11) else getattr(coroutine, "cr_frame", None)
+        for held, following in pairwise([*gc.get_referents(stack_owner), None]):
             if type(held) is MethodType and held.__func__ is asyncio.Semaphore.__aexit__:
                 blocks[id(held.__self__)] += 1
             elif held is asyncio.Semaphore.__aexit__:  # Python 3.14 does not bind it
