@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 import signal
 import subprocess
 import sys
@@ -126,8 +127,8 @@ def test_cluster_commands_have_an_address_option(command: str) -> None:
     [
         (["demo", "--nodes", "4"], "an even number adds no fault tolerance"),
         (["demo", "--workload", "Z"], "'Z' is not one of"),
-        (["demo", "--seconds", "0"], "greater than or equal to"),
-        (["bench", "--value-size", "8"], "greater than or equal to"),
+        (["demo", "--seconds", "0"], "'--seconds': .*(greater than or equal to |>=)1"),  # Typer's wording varies
+        (["bench", "--value-size", "8"], "'--value-size': .*(greater than or equal to |>=)16"),
         (["bench", "--only", "batched,speed"], "unknown section speed: choose from sequential, reads, open-loop"),
         (["bench", "--only", ""], "no section"),
         (["bench", "--workload", "A,Z"], "unknown workload 'Z': choose from A, B, C, D"),
@@ -140,7 +141,7 @@ def test_cluster_commands_have_an_address_option(command: str) -> None:
 def test_invalid_options_exit_with_status_2_and_no_traceback(no_ray: None, arguments: list[str], problem: str) -> None:
     result = invoke(*arguments)
     assert result.exit_code == 2
-    assert problem in " ".join(result.output.split())
+    assert re.search(problem, " ".join(result.output.split()))
     assert "Traceback" not in result.output
 
 
