@@ -7,7 +7,8 @@ BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 
 .PHONY: demo docs spec bench bench-quick chaos lint format clean .venv
-.PHONY: test test-long test-cluster test-shared-ray test-own-ray test-releases test-seeds test-slow test-range
+.PHONY: test test-long test-cluster test-shared-ray test-own-ray test-releases test-seeds test-slow
+.PHONY: test-range test-extras
 .PHONY: soak soak-seeds soak-machines soak-slurm soak-chaos soak-bench
 # For `make chaos`: the duration, and the seed of the fault schedule (default: random).
 MINUTES ?= 5
@@ -114,14 +115,27 @@ soak-bench: $(STAMP)
 		--kills 1 --recovery-commands 100 --archive-gb 0.001 --archive-records 100 --runs 5 --disk-gb 0.002
 	$(BIN)/rayraft bench --only network,locality --machines 4 --delay-ms 5 --seconds 0.3 --records 1000
 
-# The lower bounds in pyproject.toml, from the dependencies up to the extra tls, as pins.
-LOWER_BOUNDS = $(shell sed -nE '/^dependencies/,/^tls/ s/^[^"]*"([a-z0-9-]+)>=([0-9.]+).*/\1==\2/p' pyproject.toml)
+# The lower bounds in pyproject.toml, from the list named $(1) to the one named $(2), as pins.
+lower_bounds = $(shell sed -n '/^$(1) = /,/^$(2) = /p' pyproject.toml \
+	| grep -oE '"[][a-z0-9-]+>=[0-9.]+' | sed -E 's/"|\[.*\]//g; s/>=/==/')
 
 # The oldest and newest supported versions. Both Python versions must be installed.
+# The last extras are installed separately, because DBOS needs a newer PyYAML than rayraft does.
 test-range:
-	$(MAKE) test VENV=.venv-oldest PYTHON=python3.10 PINS='$(LOWER_BOUNDS)'
+	$(MAKE) test VENV=.venv-oldest PYTHON=python3.10 PINS='$(call lower_bounds,dependencies,tls)'
 	.venv-oldest/bin/python -m pytest $(PYTEST_FLAGS) tests/ray/durable/test_on_ray.py::test_a_synchronous_actor
+	$(MAKE) test-extras VENV=.venv-oldest PYTHON=python3.10 PINS='$(call lower_bounds,peers,notebooks)'
 	$(MAKE) test VENV=.venv-newest PYTHON=python3.14
+
+# The tests of the extras' packages that `make test` leaves out.
+test-extras: $(STAMP)-test,plot,hdr,peers,notebooks
+	$(PYTEST) -m 'long and not cluster' $(PARALLEL) \
+		tests/bench/test_exports.py tests/bench/test_group_descriptions.py tests/bench/test_overview.py \
+		tests/bench/test_report.py tests/bench/test_workflows.py tests/lab/chaos/test_report.py \
+		tests/archive/test_buckets.py tests/archive/test_cloud_responses.py tests/archive/test_backup_urls.py \
+		tests/archive/test_urls.py tests/gateway/test_certificates.py tests/workflows/test_cron.py
+	$(PYTEST) tests/test_notebooks.py tests/bench/test_caller_processes.py
+	$(TINY_BENCH) --only peers,coordination
 
 # Regenerates the reference pages, then builds the site.
 docs: $(STAMP)-docs
