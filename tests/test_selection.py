@@ -107,3 +107,17 @@ def test_seeds_are_derived_from_the_source_outside_a_git_repository(checkout: Pa
     assert first_seed(checkout) == before
     (checkout / "rayraft" / "__init__.py").write_text("# changed\n")
     assert first_seed(checkout) != before
+
+
+@pytest.mark.long
+@needs_tools
+def test_range_pins_every_lower_bound_that_a_user_can_meet(checkout: Path) -> None:
+    project = pytest.importorskip("tomllib").loads((checkout / "pyproject.toml").read_text())["project"]
+    requirements = project["dependencies"]
+    for extra, packages in project["optional-dependencies"].items():
+        if extra not in ("docs", "applications", "test", "dev"):
+            requirements += packages
+    bounds = re.findall(r"^([\w-]+)(?:\[.*\])?>=([\d.]+)", "\n".join(requirements), re.MULTILINE)
+    pins = re.findall(r"([\w-]+)==([\d.]+)", run(checkout, "make", "--dry-run", "test-range"))
+    assert set(pins) == set(bounds)
+    assert {"ray", "redis", "ipykernel"} <= dict(pins).keys()
