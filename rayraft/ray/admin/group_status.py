@@ -365,7 +365,8 @@ def _status_row(node: int, report: NodeReport | Exception | None, committed: int
         return {
             **row,
             "state": "no actor",
-            "error": "this member has no actor: wait for the supervisor to start one, or run `rayraft replace`",
+            "error": "this member has no actor: wait for the supervisor to start one, or, while the group has a "
+            "quorum, run `rayraft replace`",
         }
     if isinstance(report, Exception):
         return {**row, "state": "no answer", "error": explain_no_reply(report)}
