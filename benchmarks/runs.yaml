@@ -10,7 +10,7 @@ workers:
 
 durable:
   table: "A durable actor and as_actor"
-  command: rayraft bench --only durable --seconds 6 --repeats 3
+  command: rayraft bench --only durable --seconds 6 --repeats 3 --state-mb 10
 
 queue:
   table: "A queue"
