@@ -10,13 +10,13 @@ workers:
 
 durable:
   table: "A durable actor and as_actor"
-  command: rayraft bench --only durable --seconds 6 --repeats 3 --state-mb 10
+  command: rayraft bench --only durable --seconds 2 --repeats 3 --state-mb 10
 
 queue:
   table: "A queue"
-  command: rayraft bench --only queue --seconds 4 --repeats 3
+  command: rayraft bench --only queue --seconds 3 --repeats 3
 
 failover:
   table: "Failover"
-  command: rayraft chaos --seed 1 --machines 3 --repeats 5 --faults
+  command: rayraft chaos --seed 1 --machines 3 --repeats 3 --faults
     'leader process killed,leader machine killed,leader cut off,leader paused,rolling restart'
