@@ -1,5 +1,6 @@
 # Start with `make demo` and `make test`. Every target creates the virtual environment and installs what it needs.
-PYTHON ?= python3
+# Ray has no build for Python 3.15 yet. `.python-version` names the same version.
+PYTHON ?= python3.14
 VENV ?= .venv
 # Extra pip requirements that pin versions: PINS='ray==2.54.0'.
 PINS ?=
@@ -29,7 +30,7 @@ SMOKE_TESTS = \
 	tests/ray/admin/test_backup.py::test_backup_restores_into_a_new_group_with_its_own_cluster_id \
 	tests/ray/sharding/test_sharding.py::test_custom_class_can_be_sharded_and_upgraded \
 	tests/ray/workflows/test_flows.py::test_remote_steps_behave_as_ray_tasks \
-	'tests/releases/test_cluster.py::test_group_stored_by_an_older_release_starts[d27a0d8/shop-snapshot]'
+	'tests/releases/test_cluster.py::test_group_stored_by_an_older_release_starts[4e3924d/desk]'
 CLUSTER_TESTS = $(PYTEST) -m cluster $(addprefix --deselect=,$(SMOKE_TESTS)) --durations=20
 TINY_BENCH = $(BIN)/rayraft bench --seconds 0.2 --records 1000 --commands 20 --batch 20 --outstanding 64 \
 	--callers 4 --caller-processes 2
@@ -77,11 +78,11 @@ test-shared-ray: $(STAMP) $(STAMP)-applications
 test-own-ray: $(STAMP) $(STAMP)-applications
 	@$(CLUSTER_TESTS) -k 'not on_shared_ray'
 
-# For a second version of Python: make test-releases VENV=.venv-second PYTHON=python3.11
+# Some samples hold bytecode, and run only with: make test-releases VENV=.venv-samples PYTHON=python3.11
 test-releases: $(STAMP)-test
-	$(PYTEST) -m 'not cluster' -n $(WORKERS) tests/releases/test_data.py tests/releases/test_disk_and_archive.py \
-		tests/releases/test_enum_moves.py tests/machine/hashing/test_digest_enums.py \
+	$(PYTEST) -m 'not cluster' -n $(WORKERS) tests/releases tests/machine/hashing/test_digest_enums.py \
 		tests/replica/faults/test_divergence_enums.py tests/workflows/values/test_flow_enums.py
+	$(PYTEST) -m cluster tests/releases
 
 test-seeds: $(STAMP)
 	@echo 'To repeat this run: make test-seeds FROM=$(FROM)'
@@ -119,13 +120,12 @@ soak-bench: $(STAMP)
 lower_bounds = $(shell sed -n '/^$(1) = /,/^$(2) = /p' pyproject.toml \
 	| grep -oE '"[][a-z0-9-]+>=[0-9.]+' | sed -E 's/"|\[.*\]//g; s/>=/==/')
 
-# The oldest and newest supported versions. Both Python versions must be installed.
+# The oldest supported versions. Python 3.10 must be installed.
 # The last extras are installed separately, because DBOS needs a newer PyYAML than rayraft does.
 test-range:
 	$(MAKE) test VENV=.venv-oldest PYTHON=python3.10 PINS='$(call lower_bounds,dependencies,tls)'
 	.venv-oldest/bin/python -m pytest $(PYTEST_FLAGS) tests/ray/durable/test_on_ray.py::test_a_synchronous_actor
 	$(MAKE) test-extras VENV=.venv-oldest PYTHON=python3.10 PINS='$(call lower_bounds,peers,notebooks)'
-	$(MAKE) test VENV=.venv-newest PYTHON=python3.14
 
 # The tests of the extras' packages that `make test` leaves out.
 test-extras: $(STAMP)-test,plot,hdr,peers,notebooks
@@ -166,4 +166,4 @@ format: $(STAMP)
 	$(BIN)/ruff check --fix .
 
 clean:
-	rm -rf .venv .venv-second .venv-oldest .venv-newest demo-out bench-out chaos-out site .pytest_cache .mypy_cache .ruff_cache
+	rm -rf .venv .venv-samples .venv-oldest demo-out bench-out chaos-out site .pytest_cache .mypy_cache .ruff_cache

@@ -10,8 +10,8 @@ import sys
 import venv
 from pathlib import Path
 
-# Newer releases of PyArrow may require NumPy 2.
-OLD = "numpy==1.26.4", "pandas==2.2.3", "pytz", "tzdata", "pyarrow==17.0.0"
+# The first releases with wheels for Python 3.14.
+OLD = "numpy==2.3.2", "pandas==2.3.3", "pytz", "tzdata"
 
 
 def create_environment(directory: Path, requirements: tuple[str, ...]) -> Path:

@@ -92,7 +92,6 @@ def test_answers_survive_every_event(tmp_path: Path, subtests: pytest.Subtests) 
     Program([*APPLICATIONS], tmp_path, subtests).run("lifecycle")
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 13), reason="NumPy 1.26 has no wheels for this version of Python")
 def test_a_package_upgrade_keeps_the_answers_after_a_shutdown_and_is_refused_after_a_kill(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, subtests: pytest.Subtests
 ) -> None:

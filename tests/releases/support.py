@@ -27,6 +27,7 @@ from rayraft.storage.guards.identity import Identity, create_identity, read_iden
 from rayraft.storage.log.rocks_store import RocksLogStore
 from rayraft.storage.seeding import finish_seeding, seed_chunk
 from rayraft.storage.snapshot.file_store import FileSnapshotStore
+from tests.releases.bytecode import needs_python
 from tests.releases.calls import HERE, PROGRAMS, outcome_of, shown
 from tests.replica.support import Group, ask, result_of
 from tests.tarballs import extract
@@ -72,12 +73,8 @@ def samples(*, backups: bool = False) -> list[Any]:
     return found
 
 
-def _python(found: Mapping[str, Any]) -> pytest.MarkDecorator:
-    wrote, here = tuple(found["python"]), sys.version_info[:2]
-    return pytest.mark.skipif(
-        found["class"] in BY_VALUE and wrote != here,
-        reason=f"it holds bytecode of Python {'.'.join(map(str, wrote))}, which this one cannot run",
-    )
+def _python(found: Mapping[str, Any]) -> list[pytest.MarkDecorator]:
+    return [needs_python(found["python"])] if found["class"] in BY_VALUE else []
 
 
 def settings_for(found: Mapping[str, Any]) -> rayraft.Settings | None:

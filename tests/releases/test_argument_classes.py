@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import lzma
-import sys
 from pathlib import Path
 
 import pytest
@@ -11,9 +10,10 @@ import pytest
 from rayraft.errors import BadCall
 from tests.machine.code.support import Client, Node, processes  # noqa: F401
 from tests.releases.argument_classes import FILE, SCRIPT, VALUES
+from tests.releases.bytecode import needs_python
 
 
-@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the samples hold bytecode of Python 3.11")
+@needs_python((3, 11))
 @pytest.mark.parametrize("path", sorted(Path(__file__).parent.glob(f"*/{FILE}")), ids=lambda path: path.parent.name)
 def test_stored_classes_keep_their_definitions(path: Path) -> None:
     client, node = Client(script=SCRIPT), Node(lzma.decompress(path.read_bytes()))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import lzma
-import sys
 from pathlib import Path
 
 import msgspec
@@ -11,11 +10,12 @@ import pytest
 
 from rayraft.machine.calls import decode_results, unwrap_result
 from rayraft.machine.wire.requests import pack_calls
+from tests.releases.bytecode import needs_python
 from tests.releases.calls import HERE, PROGRAMS
 from tests.releases.enum_moves import SAMPLE_NAME, USERS, two_empty_shards
 
 
-@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the samples hold hashes of Python 3.11's bytecode")
+@needs_python((3, 11))
 @pytest.mark.parametrize("path", sorted(HERE.glob(f"*/{SAMPLE_NAME.format(python='*')}")), ids=lambda path: path.name)
 def test_logged_reshard_of_enum_members_replays(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(PROGRAMS / "tickets")

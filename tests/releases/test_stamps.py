@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import lzma
-import sys
 from pathlib import Path
 
 import pytest
 
 from tests.machine.code.support import Client, Node, processes  # noqa: F401
+from tests.releases.bytecode import needs_python
 from tests.releases.calls import HERE
 from tests.releases.stamps import KINDS, SAMPLE_NAME, VALUES
 
 
-@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the samples hold bytecode of Python 3.11")
+@needs_python((3, 11))
 @pytest.mark.parametrize("path", sorted(HERE.glob(f"*/{SAMPLE_NAME}")), ids=lambda path: path.parent.name)
 def test_instances_in_an_older_snapshot_equal_new_ones(path: Path) -> None:
     client, node = Client(script=KINDS), Node(lzma.decompress(path.read_bytes()))

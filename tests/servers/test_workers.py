@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import shlex
 import shutil
 import socket
@@ -51,10 +50,8 @@ def check_web_server(deployment: Deployment, *command: str, may_stop: Callable[[
 
 
 def find_uwsgi() -> str:
-    """Return pip's build or else Debian's. It must embed this version of Python."""
-    program = os.environ.get("RAYRAFT_UWSGI") or shutil.which("uwsgi", path=Path(sys.executable).parent)
-    program = program or shutil.which(f"uwsgi_python3{sys.version_info.minor}")
-    return program or pytest.skip("uWSGI is missing: pip install uwsgi, or install Debian's uwsgi-plugin-python3")
+    """Return the build in this environment, because it must embed this version of Python."""
+    return shutil.which("uwsgi", path=Path(sys.executable).parent) or pytest.skip("uWSGI is missing: pip install uwsgi")
 
 
 @cases(prefork=("plain", ""), threads=("tls", "--threads 2"))
