@@ -17,6 +17,7 @@ from tests.docs.pages import PAGES, ROOT, blocks, commands, page_id
 
 # Their Python blocks are signatures and excerpts.
 MANUAL = [page for page in PAGES if page.name != "api.md" and page.parent != ROOT / "docs/contributing"]
+_SET_BY_PYTHON = "__file__", "__conditional_annotations__"
 _STARTS_GROUP = re.compile(r"\brayraft\.(start|restore)\(")
 _NEEDS_RAY = re.compile(r"rayraft (?!bench|chaos|demo|simulate|recover|backup-info|archive|--)(?!.*--address)")
 
@@ -42,7 +43,7 @@ def undefined_names(script: str) -> set[str]:
     for scope in scopes:
         scopes += scope.get_children()
         used |= {each.get_name() for each in scope.get_symbols() if each.is_global() and each.is_referenced()}
-    return used - defined - {*vars(builtins), "__file__"}
+    return used - defined - {*vars(builtins), *_SET_BY_PYTHON}
 
 
 def commands_without_a_cluster(page: Path) -> Iterator[str]:

@@ -125,8 +125,10 @@ def slow_group(monkeypatch: pytest.MonkeyPatch, delay: float) -> Mock:
 
 def start_edited(group: Mock, origin: Origin, stuck: str = "") -> None:
     group.name = "g"
+    options = Mock(upgrade=None)
+    options.cls = Edited  # the constructor of `Mock` has a parameter of this name
     with deadline(DEADLINE_SECONDS):
-        reconcile_code({group: Mock(origin=origin, stuck=stuck)}, Mock(cls=Edited, upgrade=None))
+        reconcile_code({group: Mock(origin=origin, stuck=stuck)}, options)
 
 
 def test_resumed_group_is_upgraded_even_if_its_leader_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
