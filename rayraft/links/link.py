@@ -28,6 +28,7 @@ from rayraft.links.frames import HEADER, HEADER_BYTES, Frame, FrameWriter, Kind,
 from rayraft.links.poller import READABLE, WRITABLE, PortablePoller, new_poller
 from rayraft.links.round_trips import is_kernel_sending, min_round_trip
 from rayraft.links.tls import AnySocket
+from rayraft.util.linux import EPOLLEXCLUSIVE
 from rayraft.util.per_process import PerProcess, current_process, reset_after_fork
 
 log = logging.getLogger("rayraft")
@@ -45,7 +46,7 @@ _EXCLUSIVE_WAIT_DESCRIPTORS = 2  # an `ExclusiveWait` polls the socket and its o
 READ = READABLE
 READ_WRITE = READABLE | WRITABLE
 # The flag that an `ExclusiveWait` needs, or 0 if this platform cannot support one.
-EXCLUSIVE: Final = select.EPOLLEXCLUSIVE if hasattr(select, "EPOLLEXCLUSIVE") and hasattr(os, "eventfd") else 0
+EXCLUSIVE: Final = EPOLLEXCLUSIVE if hasattr(select, "epoll") and hasattr(os, "eventfd") else 0
 
 
 class LinkLost(ConnectionError):

@@ -29,7 +29,8 @@ from tests.bench.support import Store, named, quiet_stage
 # A sync of a file in memory never blocks by itself.
 COUNT_BLOCKED_CALLS = """
 import os, resource
-file = os.memfd_create("file")
+from rayraft.util.linux import memfd_create
+file = memfd_create("file")
 for call in (os.fstat, os.fsync, os.fdatasync):
     before = resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw
     for _ in range(20):

@@ -30,6 +30,7 @@ from typing import Final
 
 from rayraft.machine.user_code import is_user_code_running
 from rayraft.replica.memory.headroom import headroom
+from rayraft.util import linux
 
 # Added to the parent's niceness; under contention the child gets a third of its share, enough to finish in time.
 CHILD_NICE_INCREMENT = 5
@@ -65,8 +66,8 @@ class ForkedChild:
         self.pipe = pipe  # the read end of the result pipe
         self._reaped = False  # once `waitpid` has reaped the child, its PID may be reused
         self._pidfd: int | None = None  # a pidfd, which unlike the PID is never reused
-        with contextlib.suppress(AttributeError, OSError):  # not available on every system
-            self._pidfd = os.pidfd_open(pid)
+        with contextlib.suppress(OSError):  # not available on every system
+            self._pidfd = linux.pidfd_open(pid)
             weakref.finalize(self, os.close, self._pidfd)
 
     def result(self) -> bytes | None:
@@ -113,7 +114,7 @@ class ForkedChild:
         os.close(self.pipe)
         with contextlib.suppress(ProcessLookupError):
             if self._pidfd is not None:
-                signal.pidfd_send_signal(self._pidfd, signal.SIGKILL)
+                linux.pidfd_send_signal(self._pidfd, signal.SIGKILL)
             elif not self.has_ended():
                 os.kill(self.pid, signal.SIGKILL)
         with contextlib.suppress(RuntimeError):  # without a thread, the child remains a zombie
@@ -131,7 +132,7 @@ class ForkedChild:
             return self._reaped
         options = os.WEXITED if block else os.WEXITED | os.WNOHANG | os.WNOWAIT
         if self._pidfd is not None:
-            return os.waitid(os.P_PIDFD, self._pidfd, options) is not None
+            return os.waitid(linux.P_PIDFD, self._pidfd, options) is not None
         return os.waitid(os.P_PID, self.pid, options) is not None
 
 

@@ -15,6 +15,7 @@ from rayraft.machine.wire.large_results import MAX_REPLY_BYTES
 from rayraft.replica.memory.headroom import has_memory_to_fork
 from rayraft.replica.memory.pausing import Pause
 from rayraft.replica.memory.state_reader import StateReader
+from rayraft.util.linux import memfd_create
 
 WriteReplyCallback = Callable[[BinaryIO], bytes]  # writes a reply and returns a short report
 
@@ -32,16 +33,20 @@ class MemorySpool:
         return self._stream.take(size)
 
 
+def _open_anonymous_file() -> int:
+    if has_memory_to_fork(MAX_REPLY_BYTES):
+        with contextlib.suppress(OSError):  # not available on every system
+            return memfd_create("rayraft-reply")
+    with tempfile.TemporaryFile(prefix="rayraft-reply-") as file:
+        return os.dup(file.fileno())
+
+
 class Spool:
     """A temporary file that holds a query's reply. It is in memory if possible, since disk writes delay log syncs."""
 
     def __init__(self) -> None:
         """Create the file. Raise OSError on failure."""
-        if hasattr(os, "memfd_create") and has_memory_to_fork(MAX_REPLY_BYTES):
-            self._fd = os.memfd_create("rayraft-reply")
-        else:
-            with tempfile.TemporaryFile(prefix="rayraft-reply-") as file:
-                self._fd = os.dup(file.fileno())
+        self._fd = _open_anonymous_file()
         self.reader = StateReader(timeout=inf)  # a query may run for as long as its client waits
         self.size = 0  # known once the reply is complete
 

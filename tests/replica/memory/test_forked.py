@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from rayraft.replica.memory import forked
+from rayraft.util import linux
 from tests.storage.support import join_threads
 
 SECONDS = 30.0
@@ -149,7 +150,7 @@ def test_child_exit_is_detected_while_another_process_holds_its_pipe() -> None:
 @pytest.fixture(params=[True, False], ids=["by handle", "by number"])
 def by_handle(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> bool:
     if not request.param:
-        monkeypatch.delattr(os, "pidfd_open", raising=False)
+        monkeypatch.setattr(linux, "_libc", None)
     return bool(request.param)
 
 
@@ -182,7 +183,7 @@ def test_killed_child_raises_child_failed_when_sigchld_is_ignored() -> None:
 
 
 @pytest.mark.usefixtures("unreaped")
-@pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="a process has no handle on this system")
+@pytest.mark.skipif(sys.platform != "linux", reason="a process has no handle on this system")
 def test_kill_spares_an_unrelated_process_that_reused_the_child_pid() -> None:
     copy = forked.fork(bytes)
     assert ends(copy.pid)
