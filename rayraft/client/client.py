@@ -31,6 +31,7 @@ from rayraft.errors import BadCall, ClientClosed, WrongGroup
 from rayraft.machine.api.change_feed import Poll
 from rayraft.machine.sharding.shard import Elsewhere
 from rayraft.machine.wire.wait_polls import WaitPoll
+from rayraft.util.locks import new_rlock
 from rayraft.util.per_process import current_process, reset_after_fork
 from rayraft.util.uptime import uptime
 
@@ -95,7 +96,7 @@ class Client(Pipeline):
         lock: threading.RLock | None = None,
     ) -> None:
         """``linger_s`` is how many seconds an unheld client stays open for the next `hold`."""
-        super().__init__(endpoints, config or ClientConfig(), clock, lock or threading.RLock())
+        super().__init__(endpoints, config or ClientConfig(), clock, lock or new_rlock())
         self.on_keys_moved: Callable[[Client], None] | None = None  # called when a shard rejects keys
         self.on_unreachable: Callable[[], None] | None = None  # called repeatedly while calls or polls are failing
         self._next_unreachable_report_at = 0.0
@@ -530,7 +531,7 @@ class Client(Pipeline):
 
     def abandon(self) -> None:
         """Fail all calls in a forked child. The client keeps working in the parent."""
-        self.lock = self.thread.lock = threading.RLock()
+        self.lock = self.thread.lock = new_rlock()
         self._close_reason = self.backlog.new_call_error = ClientClosed(
             FORKED_CALL_MESSAGE if self.gateway is not None else FORKED_MESSAGE
         )

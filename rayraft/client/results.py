@@ -34,6 +34,7 @@ from rayraft.client.unretrieved import ErrorTracker
 from rayraft.errors import BadCall, CommandTimeout
 from rayraft.machine.calls import Raised, decode_results, unwrap_result, warn_once
 from rayraft.machine.pickling.arguments import PLAIN_TYPES
+from rayraft.util.locks import new_lock
 from rayraft.util.parameters import ANY_DURATION, Duration, normalize_arguments
 from rayraft.util.per_process import current_process
 
@@ -57,7 +58,7 @@ class Reply(Struct, eq=False):
 
     _encoded: bytes = b""
     decoded: list[Any] | None = None
-    _lock: threading.Lock = field(default_factory=threading.Lock)
+    _lock: threading.Lock = field(default_factory=new_lock)
     make_safe: Callable[[Any], Any] | None = None  # applied to each result from a cluster with another Python
 
     def may_have_errors(self) -> bool:
@@ -160,7 +161,7 @@ class Packet(Struct, eq=False, weakref=True):
     awaiters: tuple[Awaiters, ...] = ()  # the most recent first
     reader: PendingReply | None = None  # the call in flight, while a waiter receives the reply itself
     pending_reply: PendingReply | None = None  # the call in flight, if the first waiter is to receive the reply itself
-    _lock: threading.Lock = field(default_factory=threading.Lock)
+    _lock: threading.Lock = field(default_factory=new_lock)
     _waiters: list[threading.Lock] = []  # one per waiting thread, released to wake it
     _reply: Reply | None = None
     _first_result_index: int = 0
@@ -371,7 +372,7 @@ class Packet(Struct, eq=False, weakref=True):
 
     def abandon(self, error: BaseException) -> None:
         """Fail in a forked child, which lacks the waiting threads and may have inherited a held lock."""
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._waiters = []
         self.awaiters = ()
         self.pending_reply = None

@@ -22,6 +22,7 @@ from rayraft.client.process import unawaited
 from rayraft.client.results import Packet, Reply, Result
 from rayraft.errors import CommandTimeout
 from rayraft.machine.calls import encode_call
+from rayraft.util.locks import new_lock
 from rayraft.util.parameters import ANY_DURATION, Duration
 from rayraft.util.per_process import PerProcess
 
@@ -98,7 +99,7 @@ class MethodRun:
         self.packet.add(encode_call(name, (), {}), inf)
         self.packet.seal()
         self.is_read = self._is_withdrawn = False
-        self._lock = threading.Lock()  # for those two flags
+        self._lock = new_lock()  # for those two flags
         self._steps = steps
         self._unclaimed = [True]  # `pop` decides who runs the steps
         self._task: asyncio.Task[None] | None = None

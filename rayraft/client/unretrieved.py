@@ -16,6 +16,7 @@ from rayraft.client.process.process_exit import ExitStage, call_at_exit
 from rayraft.machine.calls import ENVELOPES, Raised, decode_msgpack_call
 from rayraft.machine.pickling.portable import first_string
 from rayraft.machine.sharding.shard import BROADCAST_CALL, Elsewhere
+from rayraft.util.locks import new_lock
 from rayraft.util.per_process import PerProcess, current_process
 
 log = logging.getLogger("rayraft")
@@ -59,8 +60,8 @@ class ErrorLog:
         self.trackers: set[weakref.ref[ErrorTracker]] = set()
         self.queue: deque[tuple[list[int], Lookup]] = deque()
         self._counts = Counter[str]()  # errors by method in the current window
-        self._writing = threading.Lock()
-        self._running = threading.Lock()  # held while the thread exists
+        self._writing = new_lock()
+        self._running = new_lock()  # held while the thread exists
         self.process = current_process()
         call_at_exit(ExitStage.LOG_DROPPED_ERRORS, lambda _: self._write(ends_window=False))
         call_at_exit(ExitStage.LOG_KEPT_ERRORS, lambda _: report_unretrieved())

@@ -51,6 +51,7 @@ from rayraft.machine.coordination.holdings import RUN_OWNER
 from rayraft.machine.coordination.places import batch_of
 from rayraft.machine.pickling.portable import first_string
 from rayraft.machine.wire.spare_polls import spare_poll
+from rayraft.util.locks import new_lock
 from rayraft.util.per_process import PerProcess, current_process, per_process_lock
 
 if TYPE_CHECKING:
@@ -159,7 +160,7 @@ class Mailbox:
         self._client: Client
         self._keepalive: KeepAlive
         self._topic = f"@{this_process()}"
-        self.lock = threading.Lock()  # never held while sending
+        self.lock = new_lock()  # never held while sending
         self.waiters: dict[str, weakref.ref[Waiter]] = {}
         self._holdings: dict[str, weakref.ref[Holding]] = {}
         self._posted_commands: deque[tuple[str, tuple[Any, ...], Result]] = deque()  # fire-and-forget commands

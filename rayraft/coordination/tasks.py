@@ -25,6 +25,7 @@ from rayraft.coordination.workflow_scope import current_recorder
 from rayraft.errors import BadCall, LockLost, RayraftError, Unreadable
 from rayraft.formats.api_names import task_attribute_by_old_name
 from rayraft.machine.coordination.retries import MAX_ERROR
+from rayraft.util.locks import new_rlock
 from rayraft.util.parameters import Duration
 from rayraft.util.per_process import PerProcess
 from rayraft.util.uptime import uptime
@@ -136,7 +137,7 @@ class TaskSource(Primitive, Generic[TaskT]):
 
     def _reset_prefetching(self) -> None:
         self._prefetched: deque[tuple[float, float, TaskT]] = deque()  # arrival time, request time and task
-        self._prefetch_lock = PerProcess(threading.RLock)  # reentrant, because the garbage collector may close a loop
+        self._prefetch_lock = PerProcess(new_rlock)  # reentrant, because the garbage collector may close a loop
         self._ended_at = 0.0  # when the last task ended
         self._should_prefetch = False  # whether the next task was requested immediately after that
 

@@ -21,6 +21,7 @@ from rayraft.gateway.url import GatewayAddress
 from rayraft.machine.api.change_feed import POLL_FROM_CURRENT_POSITION, Poll, decode_poll_response, encode
 from rayraft.machine.wire.requests import Status
 from rayraft.raft.types import NodeId
+from rayraft.util.locks import new_lock
 from rayraft.util.per_process import PerProcess, current_process
 
 MAX_INTERVAL_SECONDS, MIN_INTERVAL_SECONDS = 10.0, 0.25
@@ -75,7 +76,7 @@ class Keepalives:
 
     def __init__(self) -> None:
         self._groups: dict[tuple[GatewayAddress, Credentials, Target], GroupKeepalive] = {}
-        self._lock, self._process = threading.Lock(), current_process()
+        self._lock, self._process = new_lock(), current_process()
         self._thread: threading.Thread | None = None
 
     def add(self, endpoints: GatewayEndpoints) -> None:

@@ -12,6 +12,7 @@ from typing import Protocol
 from rayraft.client.endpoints import Endpoints
 from rayraft.errors import NoSuchGroup, Overloaded, RayraftError
 from rayraft.gateway.protocol import Description, Target
+from rayraft.util.locks import new_lock
 
 log = logging.getLogger("rayraft")
 LOOKUP_THREADS = 8
@@ -63,7 +64,7 @@ class Upstreams:
         self.directory, self._exposed = directory, exposed
         self.by_target: dict[bytes, Upstream] = {}
         self._describing: dict[Target, list[Callable[[object], None]]] = {}  # the callers of each queued lookup
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._lookups: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         for _ in range(LOOKUP_THREADS):  # an executor would keep the process alive while Ray blocks
             threading.Thread(target=self._run, name="rayraft-gateway-lookup", daemon=True).start()

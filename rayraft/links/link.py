@@ -29,6 +29,7 @@ from rayraft.links.poller import READABLE, WRITABLE, PortablePoller, new_poller
 from rayraft.links.round_trips import is_kernel_sending, min_round_trip
 from rayraft.links.tls import AnySocket
 from rayraft.util.linux import EPOLLEXCLUSIVE
+from rayraft.util.locks import new_lock, new_rlock
 from rayraft.util.per_process import PerProcess, current_process, reset_after_fork
 
 log = logging.getLogger("rayraft")
@@ -99,8 +100,8 @@ class Link:
         if sends_pieces:
             self._writer.enable_pieces()
         self._read_buffer = new_read_buffer()
-        self._write_lock = threading.Lock()
-        self._read_lock: Any = threading.RLock()  # never reentered, but it knows its owner after Ctrl-C
+        self._write_lock = new_lock()
+        self._read_lock: Any = new_rlock()  # never reentered, but it knows its owner after Ctrl-C
         self._call_numbers = itertools.count(1)
         self._calls: dict[int, ReplyCallback] = {}  # in flight, by number
         self._thread = link_thread()
@@ -370,7 +371,7 @@ class Link:
     def close_in_child(self) -> None:
         """Close the inherited socket in a forked child. The parent's connection stays open."""
         self.lost = True
-        self._write_lock = threading.Lock()  # a thread of the parent may have held it at the fork
+        self._write_lock = new_lock()  # a thread of the parent may have held it at the fork
         self._exclusive_wait = None
         with contextlib.suppress(OSError):
             self._sock.close()

@@ -9,10 +9,11 @@ from __future__ import annotations
 import contextlib
 import socket
 import ssl
-import threading
 import time
 from collections.abc import Iterator, Sequence
 from typing import TypeAlias
+
+from rayraft.util.locks import new_lock
 
 # Bytes per system call. A connection's buffers grow to these sizes and never shrink.
 RECEIVE_BYTES = 64 << 10  # each read allocates this much, and malloc would map a larger block from the kernel
@@ -36,7 +37,7 @@ class TlsSocket:
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         is_server = context.protocol == ssl.PROTOCOL_TLS_SERVER
         self._tls = context.wrap_bio(self._incoming, self._outgoing, is_server, server_name)
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._unsent = memoryview(b"")  # ciphertext
         self._unsent_plaintext_bytes = 0  # the size of the chunk that ``_unsent`` is the end of
         self.has_unread = False

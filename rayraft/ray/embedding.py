@@ -14,8 +14,10 @@ from typing import Any
 
 import ray
 
+from rayraft.util.locks import new_rlock
+
 _SIGACTION_BYTES = 512  # larger than the struct on any platform; it is treated as opaque
-connect_lock = threading.RLock()  # a server's request threads may all connect at once
+connect_lock = new_rlock()  # a server's request threads may all connect at once
 
 
 def init_ray(**options: Any) -> None:

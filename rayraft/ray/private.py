@@ -13,7 +13,6 @@ import inspect
 import json
 import logging
 import sys
-import threading
 import time
 from collections.abc import Callable, Mapping
 from importlib.util import find_spec
@@ -22,6 +21,7 @@ from typing import Any, BinaryIO, ParamSpec, TypeVar
 import ray
 
 from rayraft.errors import RayraftError
+from rayraft.util.locks import new_rlock
 
 log = logging.getLogger("rayraft")
 Arguments = ParamSpec("Arguments")
@@ -34,7 +34,7 @@ TESTED_VERSIONS = "ray>=2.54,<2.62"
 API_ERRORS = ImportError, AttributeError, TypeError, KeyError  # a name, a signature or a field has changed
 _REGISTRATION_TIMEOUT_S = 10.0
 _REGISTRATION_POLL_S = 0.005
-_attach_lock = threading.RLock()
+_attach_lock = new_rlock()
 
 
 class UnsupportedRay(RayraftError):

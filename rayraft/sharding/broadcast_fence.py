@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from rayraft.client.results import Result
 from rayraft.errors import RayraftError
 from rayraft.machine.sharding.routing_table import Table
+from rayraft.util.locks import new_lock
 
 SHARING_SECONDS = 0.1  # a burst of commands shares one hold
 MAX_HOLD_SECONDS = 300.0  # the longest that a dead client delays a reshard
@@ -42,7 +43,7 @@ class BroadcastFence:
     """
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._holds: list[Hold] = []
 
     @contextlib.contextmanager

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import itertools
 import sys
-import threading
 import time
 import weakref
 from asyncio import _get_running_loop as running_loop
@@ -49,6 +48,7 @@ from rayraft.machine.sharding.routes import Route, hash_tag, lookup_by_key_slot,
 from rayraft.machine.sharding.routing_table import SLOT_IN_TRANSIT, Table, decode_table, encode_table
 from rayraft.machine.sharding.shard import Elsewhere, encode_broadcast
 from rayraft.sharding.router import Router, Routing
+from rayraft.util.locks import new_lock
 from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
 from rayraft.util.per_process import per_process_lock
 from rayraft.versions import stored_with
@@ -480,7 +480,7 @@ class AllShardsResult(MergedResult):
         self._retries_end: float | None = None
         self._may_retry = waits or not self._needs_hold
         timeout_s = timeout_of(method._handle)
-        self._retrying = threading.Lock()
+        self._retrying = new_lock()
         self._deadline = time.monotonic() + timeout_s  # of the latest attempt
         may_have_moves = self._needs_hold or (self._is_command and method._router.table.version)
         super().__init__(self._send_between_moves(timeout_s) if may_have_moves else self._send(), self._merge_results)

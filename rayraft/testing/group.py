@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import secrets
-import threading
 from dataclasses import replace
 from functools import cached_property
 from typing import Any, NoReturn
@@ -19,6 +18,7 @@ from rayraft.testing.blueprint import Blueprint
 from rayraft.testing.clock import SandboxClock
 from rayraft.testing.node import SESSION_LIFETIME_SECONDS, LocalNode, replica_execution_context
 from rayraft.testing.workers import LocalWorkers
+from rayraft.util.locks import new_rlock
 from rayraft.util.parameters import Duration, normalize_arguments
 
 SANDBOX_CLOSED_MESSAGE = "this handle's sandbox is closed: use a handle only in the test that started its object"
@@ -37,7 +37,7 @@ class LocalGroup:
         self.should_verify_replay = verify and not blueprint.is_builtin
         self.run_host = LocalWorkers(clock, self.connect)
         self._registry_key = secrets.token_hex(8)
-        self._lock = threading.RLock()
+        self._lock = new_rlock()
         self._clients: list[Client] = []
         # Weak, because a provider's mailbox polls for as long as it lives, and every run unpickles its own handle.
         self._client_providers: WeakKeyDictionary[ClientProvider, None] = WeakKeyDictionary()

@@ -29,6 +29,7 @@ from rayraft.storage.guards.identity import new_cluster_id
 from rayraft.storage.memory import MemoryLogStore, MemorySnapshotStore
 from rayraft.testing.blueprint import Blueprint
 from rayraft.testing.clock import SandboxClock
+from rayraft.util.locks import new_rlock
 
 SANDBOX_NODE_ID = 1
 SESSION_LIFETIME_SECONDS = 9e8  # sandbox seconds (28 years) before a session expires or a process is declared dead
@@ -44,7 +45,7 @@ _REPLICA_CONFIG = ReplicaConfig(
 _COMMAND_ENVELOPE, _QUERY_ENVELOPE, _POLL_ENVELOPE = map(
     envelop, (ArchivedCall.COMMAND, ArchivedCall.QUERY, ArchivedCall.POLL)
 )
-_replica_lock = threading.RLock()  # `APPLY_CONTEXT` is process-wide, so only one replica runs at a time
+_replica_lock = new_rlock()  # `APPLY_CONTEXT` is process-wide, so only one replica runs at a time
 
 
 @contextmanager

@@ -16,6 +16,7 @@ from rayraft.machine.coordination.pools import SHARED_POOL
 from rayraft.machine.coordination.workflows import Workflows
 from rayraft.testing.clock import SandboxClock
 from rayraft.testing.idle import BusyRun, busy_runs, timer_deadlines
+from rayraft.util.locks import new_lock
 from rayraft.workflows.engine.backend import WorkflowBackend
 from rayraft.workflows.engine.execution import RunExecution
 from rayraft.workflows.engine.runtime import workflow_runtime
@@ -30,7 +31,7 @@ class LocalWorkers(WorkflowBackend):
 
     def __init__(self, clock: SandboxClock, connect: Callable[[], Handle]) -> None:
         self._clock, self._connect = clock, connect
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._dispatcher_thread: threading.Thread | None = None
         self._threads: list[threading.Thread] = []
 

@@ -14,7 +14,6 @@ Some modules install hooks when they are imported, and some processes must not i
 from __future__ import annotations
 
 import sys
-import threading
 import time
 from collections.abc import Mapping
 from importlib import import_module
@@ -22,6 +21,7 @@ from importlib.util import find_spec
 from typing import Any
 
 from rayraft.formats.api_names import CURRENT_FUNCTION_NAMES
+from rayraft.util.locks import new_rlock
 from rayraft.util.per_process import PerProcess
 
 IMPORT_TIME = time.time()  # when this process first imported rayraft
@@ -35,7 +35,7 @@ _MODULES_THAT_IMPORT_RAY = (
     "rayraft.ray.durable.decorator",
 )
 _is_fully_loaded = False
-_ray_import_lock = PerProcess(threading.RLock)
+_ray_import_lock = PerProcess(new_rlock)
 
 
 def add_lazy_attributes(package: str, module_by_name: Mapping[str, str] | None = None) -> None:

@@ -15,6 +15,8 @@ import weakref
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
+from rayraft.util.locks import new_lock, new_rlock
+
 T = TypeVar("T")
 _MADV_WIPEONFORK = 18  # Linux 4.14 and later
 
@@ -54,7 +56,7 @@ class Process:
         self.is_forked = is_forked
         self.uses_ray = self.is_forked_from_ray = False
         self._child_by_pid: dict[int, Process] = {}  # lets a child's threads agree without an inherited lock
-        self._setup_lock = threading.RLock()  # reentrant, because finalizers may run during the setup
+        self._setup_lock = new_rlock()  # reentrant, because finalizers may run during the setup
         self._has_begun_setup = False
 
     @property
@@ -120,7 +122,7 @@ class PerProcess(Generic[T]):
     def __call__(self) -> T:
         process = current_process()
         if process not in self._values:
-            with self._locks.setdefault(process, threading.RLock()):
+            with self._locks.setdefault(process, new_rlock()):
                 if process not in self._values:
                     self._values[process] = self._create()
         return self._values[process]
@@ -128,7 +130,7 @@ class PerProcess(Generic[T]):
 
 def per_process_lock() -> PerProcess[threading.Lock]:
     """Return a lock that is free in a forked child, whichever thread held it at the fork."""
-    return PerProcess(lambda: threading.Lock())  # gevent may replace the class
+    return PerProcess(new_lock)
 
 
 # An idle child must close its copies of sockets and file locks too, or they would outlive its parent.

@@ -27,6 +27,7 @@ from rayraft.machine.api.guards import is_not_ready
 from rayraft.machine.sharding.shard import Elsewhere
 from rayraft.machine.wire.requests import pack_calls
 from rayraft.machine.wire.wait_polls import MAX_WAITING_BYTES, Roster, WaitPoll, Wakeups
+from rayraft.util.locks import new_rlock
 
 if TYPE_CHECKING:
     from rayraft.client.client import Client
@@ -63,7 +64,7 @@ class WaitingRoom:
     """
 
     def __init__(self, client: Client) -> None:
-        self._client, self._lock = client, threading.RLock()
+        self._client, self._lock = client, new_rlock()
         self._events: queue.SimpleQueue[Any] = queue.SimpleQueue()  # completed packets, and functions to call
         self._thread: threading.Thread | None = None
         self._numbers = itertools.count(1)

@@ -12,6 +12,8 @@ from collections.abc import Callable
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
+from rayraft.util.locks import new_rlock
+
 CANCEL_CHECK_SECONDS = 0.1  # how often a waiting thread checks for cancellation
 
 # Raises if this thread's work was cancelled, and returns whether cancellation is possible in this process.
@@ -44,6 +46,9 @@ class SafeCondition(threading.Condition):
     if not TYPE_CHECKING:
         __enter__ = property(attrgetter("_lock.__enter__"))
         __exit__ = property(attrgetter("_lock.__exit__"))
+
+    def __init__(self, lock: threading.RLock | None = None) -> None:
+        super().__init__(lock or new_rlock())
 
     def wait(self, timeout: float | None = None) -> bool:
         try:

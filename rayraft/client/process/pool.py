@@ -6,7 +6,6 @@ were its own: closing it fails its pending calls and watches, and no others.
 
 from __future__ import annotations
 
-import threading
 import weakref
 from collections.abc import Callable, Hashable
 from functools import partial
@@ -17,11 +16,12 @@ from rayraft.client.handle import ClientProvider
 from rayraft.client.hints import is_in_finalizer
 from rayraft.client.process.owner import CallOwner
 from rayraft.errors import ClientClosed
+from rayraft.util.locks import new_rlock
 from rayraft.util.per_process import PerProcess
 
 _DEFAULTS = ClientConfig()
 _clients = PerProcess(weakref.WeakValueDictionary[Hashable, Client])
-_lock = PerProcess(lambda: threading.RLock())  # gevent may replace the class
+_lock = PerProcess(new_rlock)
 
 
 def can_pool(group: str, config: ClientConfig) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import threading
 from collections.abc import Callable, Hashable
 from typing import NamedTuple
 
@@ -11,6 +10,7 @@ from rayraft.client.client import Client, KeepAlive
 from rayraft.client.config import ClientConfig
 from rayraft.client.process.interrupts import try_acquire, wait_for
 from rayraft.errors import ClientClosed
+from rayraft.util.locks import new_lock
 from rayraft.util.per_process import PerProcess
 
 
@@ -25,7 +25,7 @@ class SharedClient:
     """The client for one key. Its lock is held while connecting, which may be slow."""
 
     def __init__(self) -> None:
-        self.lock = threading.Lock()
+        self.lock = new_lock()
         self.client: Client | None = None
 
 

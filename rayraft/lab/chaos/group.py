@@ -30,6 +30,7 @@ from rayraft.lab.history.models import KeyValueEntry
 from rayraft.ray.admin.deadlines import seconds_left
 from rayraft.ray.discovery.names import SHARD_DIRECTORY_PREFIX, shard_name
 from rayraft.ray.settings import Settings
+from rayraft.util.locks import new_lock
 
 NODES: Final = 3  # per shard of a sharded object
 FRESH_SECONDS: Final = 1.0  # node reports older than this are ignored
@@ -108,7 +109,7 @@ class Group:
         if self.archive is not None:
             (machines.shared / "store").mkdir()
             self.archive.symlink_to(machines.shared / "store")
-        self._poll_lock = threading.Lock()  # the status line and the nemesis can call `poll` concurrently
+        self._poll_lock = new_lock()  # the status line and the nemesis can call `poll` concurrently
         self._journal_reader = JournalReader(self.journal_directory)
 
     # --- lifecycle ----------------------------------------------------------------------------------------------------

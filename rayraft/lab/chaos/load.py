@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from rayraft.lab.cpu import cpu_ticks
+from rayraft.util.locks import new_lock
 
 SHARE_FILE: Final = "share"
 PERIOD_SECONDS: Final = 0.5
@@ -60,7 +61,7 @@ class LoadController:
 
     def __init__(self, directory: Path) -> None:
         self._file = directory / SHARE_FILE
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._share, self._surge_until = MIN_SHARE, 0.0
         self._publish()
 

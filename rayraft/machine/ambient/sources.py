@@ -7,8 +7,9 @@ import threading
 from rayraft.machine.ambient.clocks import redirect_clocks
 from rayraft.machine.ambient.randomness import redirect_random_sources
 from rayraft.machine.pickling.global_generators import watch_imports
+from rayraft.util.locks import new_lock
 
-_lock = threading.Lock()
+_lock = new_lock()
 _is_done = threading.Event()
 
 

@@ -6,7 +6,6 @@ import ast
 import dis
 import inspect
 import textwrap
-import threading
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import cached_property, lru_cache
@@ -15,9 +14,10 @@ from typing import Any
 
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.user_class import MARK_ATTRIBUTE
+from rayraft.util.locks import new_lock
 
 CONSTRUCTORS = frozenset({"__new__", "__init__", "__post_init__", "__attrs_post_init__", "model_post_init"})
-_parse_lock = threading.Lock()
+_parse_lock = new_lock()
 
 
 def parse_source(text: str) -> ast.Module:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import io
 import sys
-import threading
 import uuid
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
@@ -20,6 +19,7 @@ import cloudpickle
 
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.user_class import without_ray_remote
+from rayraft.util.locks import new_rlock
 
 
 def _reduce_cached_property(member: cached_property[Any]) -> tuple[Any, ...]:
@@ -45,7 +45,7 @@ if sys.version_info < (3, 12):
 cloudpickle.Pickler.dispatch_table.update(FUNCTOOLS_REDUCERS)
 
 
-_cloudpickle_registry_lock = threading.RLock()  # cloudpickle's registry of by-value modules is global
+_cloudpickle_registry_lock = new_rlock()  # cloudpickle's registry of by-value modules is global
 
 
 @contextmanager

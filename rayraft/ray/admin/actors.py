@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import secrets
-import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -28,6 +27,7 @@ from rayraft.ray.process.hosting.host import Host
 from rayraft.ray.process.service import concurrency_groups
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.wire import OLDEST_PROTOCOL, PROTOCOL_VERSION, split
+from rayraft.util.locks import new_lock
 
 Item = TypeVar("Item")
 T = TypeVar("T")
@@ -54,7 +54,7 @@ DETACHED_OPTIONS = {
     "enable_task_events": False,
     "scheduling_strategy": "DEFAULT",  # an actor in its creator's placement group would be killed with that group
 }
-actor_creation_lock = threading.Lock()  # Ray cannot create one named actor from several threads
+actor_creation_lock = new_lock()  # Ray cannot create one named actor from several threads
 
 
 class NameTaken(ValueError):

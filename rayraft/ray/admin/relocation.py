@@ -14,7 +14,6 @@ Invariants (`check_moves` verifies the first three):
 from __future__ import annotations
 
 import contextlib
-import threading
 import time
 from collections.abc import Collection, Mapping, Sequence, Set
 from dataclasses import replace
@@ -49,13 +48,14 @@ from rayraft.ray.machines.view import Condition, view_machines
 from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.util.backoff import Backoff
+from rayraft.util.locks import new_lock
 
 DISK_SURVEY_TIMEOUT_SECONDS = 30.0  # timeout for a machine that has responded before
 INITIAL_BACKOFF, MAX_BACKOFF = 5.0, 600.0  # seconds until machines without the disk are surveyed again
 DISK_SEARCH_TIMEOUT_SECONDS = 90.0  # wait for an unresponsive machine this long before rebuilding the node
 DRAINED_SEARCH_TIMEOUT_SECONDS = 10.0  # the same for a node on a drained machine, which cannot wait
 NODE_STOP_TIMEOUT_SECONDS = 10.0  # timeout for a node on a draining machine to close its log
-_relocation_lock = threading.Lock()  # an object's shards share hosts
+_relocation_lock = new_lock()  # an object's shards share hosts
 
 
 def stranded_nodes(

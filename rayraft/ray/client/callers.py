@@ -25,6 +25,7 @@ from rayraft.ray.discovery.link_offers import Offer
 from rayraft.ray.pending import PendingCall
 from rayraft.ray.wire import split
 from rayraft.util.backoff import Backoff
+from rayraft.util.locks import new_lock
 
 log = logging.getLogger("rayraft")
 INITIAL_BACKOFF, MAX_BACKOFF = 0.2, 30.0  # seconds between attempts to open a link
@@ -64,7 +65,7 @@ class NodeCaller:
         self.handle = handle
         self._on_link, self._on_failure, self._on_frame = on_link, on_failure, on_frame
         self.link: Link | None = None
-        self._link_opening_lock = threading.Lock()
+        self._link_opening_lock = new_lock()
         self._backoff = Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
         self._closed = False
         self._expects_link = True  # False once a node that may be running has offered none that works

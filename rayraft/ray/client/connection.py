@@ -24,6 +24,7 @@ from rayraft.errors import ClientClosed, NoQuorum
 from rayraft.ray.admin.deadlines import FOREVER, seconds_left
 from rayraft.ray.client.auto_init import guard_auto_init
 from rayraft.ray.private import CLIENT_WORKER_MODULE, ClientWorker, attach_to_client_worker, has_other_connections
+from rayraft.util.locks import new_rlock
 
 Arguments = ParamSpec("Arguments")
 Value = TypeVar("Value")
@@ -54,7 +55,7 @@ class RayClientConnection:
 
     def __init__(self, worker: ClientWorker) -> None:
         self._worker = worker
-        self._lock = threading.RLock()  # keeps calls from being queued behind the end of the queue
+        self._lock = new_rlock()  # keeps calls from being queued behind the end of the queue
         self._closing, self._closed = threading.Event(), threading.Event()
         worker.replace_close(self._close)
         # The stages of a call. Each has its own thread, so that calls are pipelined and callbacks cannot stall Ray.

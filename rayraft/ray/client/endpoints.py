@@ -31,6 +31,7 @@ from rayraft.ray.client.exit_hooks import install_drain_hooks
 from rayraft.ray.context import ray_is_up
 from rayraft.ray.discovery.binding import Binding, running_name
 from rayraft.ray.discovery.names import find_nodes, find_supervisor, prefetch_address
+from rayraft.util.locks import new_lock
 
 log = logging.getLogger("rayraft")
 MIN_NODE_LOOKUP_INTERVAL_SECONDS = 0.5  # minimum interval between lookups, however many calls fail
@@ -63,7 +64,7 @@ class RayEndpoints:
                 self.ray_client.call(partial(_ping, handle), lambda _: None)
         self._callers = {node: self._new_caller(handle) for node, handle in handles.items()}
         self._pending_leader_watches: dict[ReplyCallback, ReplyCallback] = {}  # by the function that ends each one
-        self._refreshing = threading.Lock()  # held while a lookup thread exists
+        self._refreshing = new_lock()  # held while a lookup thread exists
         self._refresh_now = SafeEvent()  # ends that thread's initial delay
         lifelines.lifelines().add_nodes(group, handles)  # so that the nodes can detect this process's exit
         install_drain_hooks()  # so that pending commands complete before Ray shuts down or a task returns

@@ -27,6 +27,7 @@ from rayraft.ray.discovery.binding import running_name
 from rayraft.ray.discovery.names import NodeKey, find_nodes, node_handle, object_name_of, shard_name, shard_number_of
 from rayraft.ray.discovery.resolver import ActorResolver
 from rayraft.ray.pending import PendingCall
+from rayraft.util.locks import new_lock
 from rayraft.util.per_process import PerProcess
 
 log = logging.getLogger("rayraft")
@@ -119,7 +120,7 @@ class Lifelines:
     def __init__(self) -> None:
         self._lifeline_by_node: dict[tuple[NodeKey, RayClientConnection | None], Lifeline] = {}
         self._wakeup = threading.Event()
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._thread: threading.Thread | None = None
 
     def add_nodes(self, group: str, handles: Mapping[NodeId, Any]) -> None:

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 from rayraft.util.backoff import Backoff
+from rayraft.util.locks import new_lock
 
 log = logging.getLogger("rayraft")
 INITIAL_BACKOFF, MAX_BACKOFF = 0.1, 5.0  # seconds between lookups while calls keep failing
@@ -25,7 +26,7 @@ class ActorResolver:
         """``find`` looks up the actor or raises. ``on_change`` is called after `handle` changes."""
         self.handle = handle
         self._find, self._on_change = find, on_change
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._lookup_running = self._lookup_requested = False
         self._backoff = Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import secrets
-import threading
 import time
 from collections.abc import Mapping, Sequence, Set
 from typing import Any, NamedTuple
@@ -18,6 +17,7 @@ import ray
 
 from rayraft.ray.machines.placement import HEAD_RESOURCE, NODE_GROUP_LABEL, NODE_ID_LABEL
 from rayraft.ray.private import UnsupportedRay, is_ray_client, read_autoscaler
+from rayraft.util.locks import new_lock
 
 log = logging.getLogger("rayraft")
 AUTOSCALER_STATUS_TIMEOUT_SECONDS = 5.0
@@ -153,7 +153,7 @@ class SharedMachineRequest:
         self._request = MachineRequest()
         self._lost_machines_by_group: dict[str, Set[str]] = {}  # by group
         self._machines_being_replaced: Set[str] = set()  # the lost machines that the current request covers
-        self._lock = threading.Lock()
+        self._lock = new_lock()
 
     def update(self, group: str, lost: Set[str] = frozenset(), selectors: Sequence[Mapping[str, str]] = ()) -> None:
         """Request machines matching ``selectors`` to replace the ``lost`` machines of the shard ``group``.

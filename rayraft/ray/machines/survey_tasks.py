@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -19,6 +18,7 @@ from rayraft.ray.machines.disk_survey import Answer, DiskSurvey, _read_membershi
 from rayraft.ray.machines.machine_tasks import submit_on_machine
 from rayraft.ray.machines.placement import MACHINE_NAME_PLACEHOLDER, Machine, Place
 from rayraft.ray.private import is_ray_client
+from rayraft.util.locks import new_lock
 
 MACHINE_LIVENESS_CHECK_SECONDS = 1.0  # between checks for which machines are up
 SCAN_RETRY_SECONDS = 10.0  # a worker on a busy machine takes up to five seconds to start
@@ -143,7 +143,7 @@ class BackgroundSurvey:
 
     # Each machine's latest task, and when it began.
     _latest_tasks: ClassVar[dict[tuple[str, ...], tuple[Any, float]]] = {}
-    _lock = threading.Lock()
+    _lock = new_lock()
 
     def __init__(self) -> None:
         self._scans: dict[tuple[str, ...], DiskScan] = {}  # unfinished, keyed by each machine's Ray nodes

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections import Counter
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
@@ -12,6 +11,7 @@ from rayraft.client.waiting import WaitGenerator, wait_async
 from rayraft.coordination.mailbox import request
 from rayraft.errors import CommandTimeout, LockLost
 from rayraft.machine.coordination.runs import MAIL, RUNS
+from rayraft.util.locks import new_lock
 from rayraft.workflows.engine.branch import Branch
 from rayraft.workflows.engine.history import ENTRY_OVERHEAD_BYTES, FLAG_RECEIVED_MESSAGE, HistoryEntry
 from rayraft.workflows.engine.watched_task import WatchedTask
@@ -54,7 +54,7 @@ class Inbox:
         self._unread = [_message_number(key) for key in self.messages if not self._receiver_counts[key]]
         self._cancelled_receivers: set[str] = set()
         self._deliveries: dict[str, _Delivery] = {}  # by receiver
-        self._lock, self._receive_lock = threading.Lock(), asyncio.Lock()
+        self._lock, self._receive_lock = new_lock(), asyncio.Lock()
 
     async def receive(self, receiver: HistoryEntry, until: float | None) -> bool:
         """Record the next message for a receiver. Return False if none arrives by the wall-clock time ``until``."""

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rayraft.client.waiting import current_task_or_thread
+from rayraft.util.locks import new_lock
 from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, THREAD_BRANCH_PREFIX, Branch
 
 if TYPE_CHECKING:
@@ -24,7 +25,7 @@ class ActiveBranches:
         self.user_threads: dict[threading.Thread, list[Branch]] = {}  # with the branches that have started in each
         self.started_threads: dict[Branch, bool] = {}  # unfinished threads and pool jobs, and whether each is a daemon
         self.idle_at_version = -1  # that of the last branch to wait; see `RunExecution.on_idle`
-        self._lock = threading.Lock()
+        self._lock = new_lock()
 
     def find(self, scope: Branch) -> Branch | None:
         """Like `current`, but return None in a user's thread that has not made a call yet."""

@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from rayraft.client.interception import register_trampoline
 from rayraft.coordination.workflow_scope import RunCancelled, StopExecution
 from rayraft.machine.coordination.runs import CANCELLATION
+from rayraft.util.locks import new_lock
 from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.workflows.engine.failures import DEADLINE_SUFFIX
 from rayraft.workflows.engine.frames import REPLAYED_WAIT_MODULES, STEP_WAITS
@@ -693,7 +694,7 @@ class _LoopFactory:
     """Gives `asyncio.run` a `ReplayLoop` inside workflow functions, and a normal loop everywhere else."""
 
     def __init__(self) -> None:
-        self._lock, self._users = threading.Lock(), 0
+        self._lock, self._users = new_lock(), 0
         self._original = asyncio.events.new_event_loop
 
     def __call__(self) -> asyncio.AbstractEventLoop:

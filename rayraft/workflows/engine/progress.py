@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from typing import TYPE_CHECKING, Any, Final
 
 from rayraft.client.results import unlogged
 from rayraft.machine.coordination.runs import TIME_FORMAT
+from rayraft.util.locks import new_lock
 from rayraft.util.uptime import uptime
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ class ProgressReporter:
     """Reports the progress of one execution whenever it differs from the previous report. Thread-safe."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()  # keeps the reports in order
+        self._lock = new_lock()  # keeps the reports in order
         self._reported: tuple[list[str], list[str]] | None = [], []
         self._reported_attempts: dict[str, Any] = {}
         self._previous_waits: set[str] = set()
