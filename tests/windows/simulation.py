@@ -95,6 +95,7 @@ def simulate() -> None:
     for name in PRELOADED.split():
         importlib.import_module(name)
     sysconfig.get_config_vars()
+    asyncio.new_event_loop().close()  # Python 3.14 chooses the default loop by platform on first use
     sys.modules.update(dict.fromkeys(MISSING_MODULES.split()))
     for module, kept in KEPT_NAMES.items():
         for name in dir(module):

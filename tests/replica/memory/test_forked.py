@@ -183,7 +183,7 @@ def test_killed_child_raises_child_failed_when_sigchld_is_ignored() -> None:
 
 
 @pytest.mark.usefixtures("unreaped")
-@pytest.mark.skipif(sys.platform != "linux", reason="a process has no handle on this system")
+@pytest.mark.skipif(linux._libc is None, reason="a process has no handle on this system")
 def test_kill_spares_an_unrelated_process_that_reused_the_child_pid() -> None:
     copy = forked.fork(bytes)
     assert ends(copy.pid)
