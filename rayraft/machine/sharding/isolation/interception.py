@@ -22,6 +22,9 @@ from rayraft.util.redirect import Function, redirect
 
 SCALAR_TYPES: Final = frozenset({type(None), bool, int, float, complex, str, bytes})
 _TYPE_OFFSET: Final = object.__basicsize__ - ctypes.sizeof(ctypes.c_void_p)  # the last field of an object's header
+# Since Python 3.13, an instance may hold only the values of its attributes, while its exact type has their names.
+_INLINE_VALUES_FLAG: Final = 1 << 2
+_set_class: Final = vars(object)["__class__"].__set__
 _BUILT_IN_VIEWS: Final[tuple[type, ...]] = type({}.keys()), type({}.values()), type({}.items())
 
 
@@ -72,6 +75,8 @@ class Interceptions:
         if id(container) not in _listeners:
             cls: type = type(container)
             subclass = _intercepting_subclass(cls)
+            if cls.__dictoffset__ and cls.__flags__ & _INLINE_VALUES_FLAG:
+                _set_class(container, cls)  # moves the attributes into a dict, where the subclass finds them too
             field = _type_field(container)
             self._containers.append((container, cls, field))
             _listeners[id(container)] = listener
