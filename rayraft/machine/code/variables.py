@@ -7,6 +7,7 @@ Names in the code only say where to look. Whether a variable has changed is obse
 from __future__ import annotations
 
 import dis
+import re
 from collections.abc import Callable, Iterable, Iterator, MutableMapping, MutableSequence
 from contextlib import suppress
 from enum import Enum
@@ -27,6 +28,8 @@ CODE_TYPES = (type, FunctionType, ModuleType)
 MAX_SEARCHED_ITEMS = 1_000  # of a container, which may be a table of functions
 _LOOKUPS_BY_STRING = frozenset({"getattr", "attrgetter", "methodcaller", "vars"})
 _ALL_ATTRIBUTES = "__dict__"
+# The cell in which the constructor of a dataclass keeps a default factory. The group is its name before Python 3.12.
+_DATACLASS_DEFAULT = re.compile(r"^__dataclass(_dflt_\w+)__$")
 
 
 class Variable(NamedTuple):
@@ -207,7 +210,8 @@ class _Search:
         for name in sorted(cloudpickle_private.extract_code_globals(function.__code__)):
             self._add(scope, Variable(namespace, name))
         for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-            self._add(f"{path or scope}:{function.__qualname__}", Variable(cell, name))
+            stored_name = _DATACLASS_DEFAULT.sub(r"\1", name)
+            self._add(f"{path or scope}:{function.__qualname__}", Variable(cell, stored_name))
         for name in list(vars(function)):
             self._add(f"{path or scope}:{function.__qualname__}.", Variable(function, name))
         for code in nested_code_objects(function.__code__):
