@@ -33,7 +33,7 @@ class Journal:
 
 class Database:
     def __init__(self, *lines: str) -> None:
-        self.connection = sqlite3.connect(":memory:")
+        self.connection = sqlite3.connect(":memory:", check_same_thread=False)  # any thread may collect it
         self.connection.execute("create table lines (line)")
         for line in lines:
             self.add(line)
@@ -45,7 +45,8 @@ class Database:
         return sorted(line for (line,) in self.connection.execute("select line from lines"))
 
     def __del__(self) -> None:
-        self.connection.close()
+        if hasattr(self, "connection"):  # a `copy.deepcopy` that fails on the connection leaves an empty instance
+            self.connection.close()
 
 
 def plain_class(journal: type, key: str) -> type:
