@@ -25,6 +25,7 @@ from rayraft.machine.instance import Instance
 from rayraft.machine.pickling.state import RollbackFailed
 from rayraft.machine.sharding.routes import Route, slot_for_key
 from rayraft.machine.wire.requests import ACTOR_RULES, KEY_LIFETIME_RULES, KEY_RULES
+from rayraft.util.annotations import signature_of
 
 OLD_NODES_MESSAGE = (
     "idempotency keys need a version of rayraft newer than 1.1.0 on every node, so this call had no effect. Upgrade "
@@ -102,7 +103,7 @@ def _may_accept(method: Any, call: Call) -> bool:
     if not inspect.ismethod(method) or hasattr(method, "__signature__"):  # a declared signature may be inaccurate
         return True
     try:
-        inspect.signature(method.__func__, follow_wrapped=False).bind(None, *call.args, **call.kwargs)
+        signature_of(method.__func__, follow_wrapped=False).bind(None, *call.args, **call.kwargs)
     except TypeError:
         return False
     return True

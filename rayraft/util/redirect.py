@@ -22,6 +22,7 @@ from typing import Any
 Function = Callable[..., Any]
 Wrapper = Callable[[Function], Function]  # given the original behavior, returns the new one
 
+NULL = object()  # stands for a null pointer
 _METH_VARARGS_AND_KEYWORDS = 0x1 | 0x2
 _kept_alive: list[object] = []  # what the changed functions point to
 
@@ -67,12 +68,27 @@ def redirect_class_method(cls: type, name: str, wrap: Callable[[type, Function],
             return bind(owner)
 
     earlier = [method for method in _bound_builtins(cls) if method.__name__ == name]
-    [attributes] = gc.get_referents(vars(cls))  # the dict behind the read-only view
     _kept_alive.append(descriptor)
-    attributes[name] = Descriptor()
-    ctypes.pythonapi.PyType_Modified(ctypes.py_object(cls))
+    add_method(cls, name, Descriptor())
     for method in earlier:  # each lookup has created another object
         redirected(method)
+
+
+def add_method(cls: type, name: str, method: object) -> None:
+    """Set an attribute of a built-in class."""
+    [attributes] = gc.get_referents(vars(cls))  # the dict behind the read-only view
+    attributes[name] = method
+    ctypes.pythonapi.PyType_Modified(ctypes.py_object(cls))
+
+
+def replace_reference(address: int, value: object) -> None:
+    """Assign an object, or `NULL`, to a field of a built-in object that owns its reference."""
+    field = ctypes.c_void_p.from_address(address)
+    old = field.value
+    if value is not NULL:
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(value))
+    field.value = None if value is NULL else id(value)
+    ctypes.pythonapi.Py_DecRef(ctypes.c_void_p(old))  # it accepts a null pointer
 
 
 def _bound_builtins(cls: type) -> list[BuiltinFunctionType]:

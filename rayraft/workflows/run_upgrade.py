@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import inspect
 import logging
 import sys
 from collections import defaultdict
@@ -17,6 +16,7 @@ from rayraft.errors import BadCall
 from rayraft.machine.coordination.pools import CLOSED, SHARED_POOL
 from rayraft.machine.coordination.runs import ARGUMENTS, NO_MODULES, WORKING
 from rayraft.machine.coordination.workflows import Submission
+from rayraft.util.annotations import signature_of
 from rayraft.workflows.engine.runtime import backend_for
 from rayraft.workflows.flow import hash_run_arguments
 from rayraft.workflows.outcomes import check_size
@@ -164,7 +164,7 @@ def _stored_functions(arguments: Any) -> list[str]:
 
 def _check_arguments(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
     try:
-        inspect.signature(function, follow_wrapped=False).bind(*args, **kwargs)
+        signature_of(function, follow_wrapped=False).bind(*args, **kwargs)
     except TypeError as error:
         raise BadCall(
             f"the function does not accept its arguments ({error}). Keep the old parameters, and give new ones defaults"

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, TypeVar, overload
 from rayraft.errors import BadConfiguration
 from rayraft.machine.sharding.routes import MergeFunction, Route
 from rayraft.machine.user_class import MARK_ATTRIBUTE, check_state_is_snapshottable, unwrap_user_class
+from rayraft.util.annotations import signature_of
 
 if TYPE_CHECKING:
     from rayraft.machine.typed import MarkDecorator, MarkedMethod, Parameters, Returned
@@ -214,12 +215,12 @@ def _check_guard_parameters(name: str, method: Any, guard: Guard) -> None:
 def guard_signatures(method: Callable[..., Any], guard: Guard) -> tuple[inspect.Signature, inspect.Signature]:
     """Return the signatures of a method and its guard, without the parameter that ``@ray.remote`` adds to methods."""
     if RAY_TRACE_PARAMETER in guard.__code__.co_varnames:  # the guard really takes it
-        return inspect.signature(method), inspect.signature(guard)
+        return signature_of(method), signature_of(guard)
     return _without_trace_parameter(method), _without_trace_parameter(guard)
 
 
 def _without_trace_parameter(function: Callable[..., Any]) -> inspect.Signature:
-    signature = inspect.signature(function)
+    signature = signature_of(function)
     return signature.replace(
         parameters=[each for each in signature.parameters.values() if each.name != RAY_TRACE_PARAMETER]
     )

@@ -15,6 +15,7 @@ from rayraft.machine.api.decorators import RAY_TRACE_PARAMETER, Guard, Mark, gua
 from rayraft.machine.calls import Raised
 from rayraft.machine.pickling.arguments import SealedArguments, sealed_arguments
 from rayraft.machine.wire.requests import ACTOR_RULES
+from rayraft.util.annotations import signature_of
 
 # Handles find such methods under these keys of the sealed arguments, which every version passes on unchanged.
 WAITING_METHODS_KEY = "__rayraft_waiting__"
@@ -70,7 +71,7 @@ class MethodGuard:
         self._guard = guard
         self._signature, taken = guard_signatures(method, guard)
         # A guard that is a method of a ``@ray.remote`` class only appears to have Ray's parameter.
-        self._has_false_parameter = RAY_TRACE_PARAMETER in {*inspect.signature(guard).parameters} - {*taken.parameters}
+        self._has_false_parameter = RAY_TRACE_PARAMETER in {*signature_of(guard).parameters} - {*taken.parameters}
         parameters = [*taken.parameters.values()]
         self._takes_arguments = len(parameters) != 1 or parameters[0].kind is inspect.Parameter.VAR_POSITIONAL
         kinds = [each.kind for each in self._signature.parameters.values()]

@@ -51,6 +51,7 @@ from rayraft.machine.wire.requests import (
     request_header,
 )
 from rayraft.raft.types import Entry, EntryKind
+from rayraft.util.annotations import signature_of
 
 if TYPE_CHECKING:
     from rayraft.machine.typed import ActorClass
@@ -372,7 +373,7 @@ def _parse_call(cls: type, methods: Collection[str], which: str, call: Any) -> C
         raise BadCall(f"{which}, {call!r}, must have its arguments in a tuple. Write {meant}")
     args = tuple(rest[0])
     owner = (None,) if isinstance(inspect.getattr_static(cls, name), FunctionType) else ()
-    signature = inspect.signature(getattr(cls, name), follow_wrapped=False)
+    signature = signature_of(getattr(cls, name), follow_wrapped=False)
     try:
         signature.bind(*owner, *args, **keywords)
     except TypeError as error:  # the method would never run, so nothing would be checked

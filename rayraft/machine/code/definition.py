@@ -141,7 +141,7 @@ def _attributes(cls: type) -> dict[str, Any]:
 
 def _body_digest(cls: type) -> bytes:
     attributes = _attributes(cls)
-    # Since Python 3.14, a copy has the annotations only if something has read them.
+    # Since Python 3.14, stored stamps omit the annotations.
     fields = [*vars(cls).get("__annotations__", ())] if sys.version_info < (3, 14) else []
     members = {member._name_: member._value_ for member in cls} if issubclass(cls, Enum) else {}
     scalars = {name: value for name, value in attributes.items() if type(value) in PLAIN_TYPES}

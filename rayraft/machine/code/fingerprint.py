@@ -29,21 +29,27 @@ PartHashes: TypeAlias = tuple[str, str]  # (hash of a function or value, hash of
 MAX_HASHED_ITEMS = 10_000  # a larger value is compared by its source, if available
 _HELD_BY = " held by "  # separates the name of a part from the class or function in a value that leads to it
 _IMPLICIT_ATTRIBUTES = {"__dict__", "__doc__", "__firstlineno__", "__module__", "__qualname__", "__static_attributes__"}
+_ANNOTATION_FUNCTIONS = {"__annotate__", "__annotate_func__"}  # since Python 3.14; a by-value copy lacks them
 
 
-def code_digest(cls: type, *, with_values: bool = True, stand_in: Callable[[Any], Any] | None = None) -> str:
+def code_digest(
+    cls: type, *, with_values: bool = True, with_annotations: bool = True, stand_in: Callable[[Any], Any] | None = None
+) -> str:
     """Return a hash of the functions and plain attributes of a class and its bases, or "" if that fails.
 
     Bases from other packages are excluded because they vary with the installation. So are rayraft's own classes, which
     are covered by the protocol version. The hash ignores comments, docstrings, file names, line numbers, and whether
     the class was imported or unpickled. It does not cover the module-level functions, values and other classes that the
     class uses. Like bytecode, it depends on the Python version. Without ``with_values``, it covers only functions.
+    On Python 3.14, a class and its by-value copy agree only without ``with_annotations``, which stored hashes need.
     ``stand_in`` is passed to `digest_of`.
     """
     package = _top_level_package(cls)
     try:
         bases = [base for base in cls.__mro__ if _top_level_package(base) == package != "rayraft"]
-        return digest_of([_hashable_members(base, with_values) for base in bases], stand_in).hex()
+        omitted = () if with_annotations else _ANNOTATION_FUNCTIONS
+        members = [[each for each in _hashable_members(base, with_values) if each[0] not in omitted] for base in bases]
+        return digest_of(members, stand_in).hex()
     except Exception:  # an argument's default may be anything
         return ""
 
@@ -176,7 +182,7 @@ class _ClassFingerprinter:
             for base in filter(self._is_user_code, value.__bases__):
                 self.add_class(base)
             for key, member in sorted(vars(value).items()):
-                if key not in _IMPLICIT_ATTRIBUTES:
+                if key not in _IMPLICIT_ATTRIBUTES and key not in _ANNOTATION_FUNCTIONS:
                     self._add_member(value, key, member)
 
     def _add_member(self, cls: type, key: str, member: Any) -> None:

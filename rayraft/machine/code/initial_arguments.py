@@ -7,7 +7,6 @@ weights or a handle, may differ between two runs of one program.
 from __future__ import annotations
 
 import dataclasses
-import inspect
 from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import date, timedelta
@@ -22,6 +21,7 @@ from rayraft.errors import BadConfiguration
 from rayraft.machine.hashing.digest import digest_of
 from rayraft.machine.pickling.arguments import PLAIN_TYPES
 from rayraft.machine.pickling.fidelity.survey import is_subclass
+from rayraft.util.annotations import signature_of
 
 _SCALAR_TYPES = PLAIN_TYPES | {complex, Decimal, Fraction, date, range, timedelta}
 _NOT_PLAIN = ...  # stands for a value that is not compared, and keeps its identity when pickled
@@ -37,7 +37,7 @@ class PlainArguments(NamedTuple):
 
 def plain_arguments(cls: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> PlainArguments:
     """Return the plain part of the arguments in ``cls(*args, **kwargs)``. Raises TypeError if they do not fit."""
-    bound = inspect.signature(cls).bind_partial(*args, **kwargs)
+    bound = signature_of(cls).bind_partial(*args, **kwargs)
     passed = list(bound.arguments)
     bound.apply_defaults()
     values = {name: _plain_part(value, ()) for name, value in bound.arguments.items()}

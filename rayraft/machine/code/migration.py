@@ -53,6 +53,7 @@ from rayraft.machine.pickling.state import (
 )
 from rayraft.machine.pickling.unpickling import loads
 from rayraft.machine.wire.requests import LATEST_RULES, WHOLE_STATE_RULES
+from rayraft.util.annotations import signature_of
 
 MIGRATE_HOOK = "__rayraft_migrate__"  # a class method that builds the new object from the old one
 
@@ -437,7 +438,7 @@ def _init_assignments(cls: type, obj: str) -> dict[str, str]:
     Values that depend on the constructor's arguments are omitted.
     """
     constructor = inspect.getattr_static(cls, "__init__")
-    own, *others = inspect.signature(constructor).parameters
+    own, *others = signature_of(constructor).parameters
     assignments: dict[str, str] = {}
     for node in ast.walk(function_syntax_tree(constructor)):
         if not isinstance(node, (ast.Assign, ast.AnnAssign)) or node.value is None:

@@ -20,6 +20,7 @@ from rayraft.machine.code.modules import MAIN_MODULE, is_user_module
 from rayraft.machine.hashing.digest import digest_of
 from rayraft.machine.pickling.unpickling import ShippedClasses
 from rayraft.machine.user_class import without_ray_remote
+from rayraft.util.annotations import annotations_of
 
 
 class StoredClasses(NamedTuple):
@@ -38,12 +39,12 @@ def class_key(cls: type) -> ModuleAndName:
 
 def definition_digest(cls: type) -> str:
     """Return a hash of a class's own methods, fields and members."""
-    return digest_of((code_digest(cls), _layout(cls))).hex()
+    return digest_of((code_digest(cls, with_annotations=False), _layout(cls))).hex()
 
 
 def _layout(cls: type) -> tuple[list[str], ...]:
     members = [f"{name}={member._value_!r}" for name, member in getattr(cls, "_member_map_", {}).items()]
-    return members, [*vars(cls).get("__annotations__", ())], [*vars(cls).get("__slots__", ())]
+    return members, [*annotations_of(cls)], [*vars(cls).get("__slots__", ())]
 
 
 def _with_nested(values: Iterable[Any]) -> list[type]:

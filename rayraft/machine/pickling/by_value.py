@@ -1,7 +1,8 @@
 """Pickle classes from a script or notebook by value.
 
 Importing this module registers two `functools` types with cloudpickle (but not pickle): `cached_property`, which holds
-a lock before Python 3.12, and `lru_cache` wrappers, which are otherwise pickled by name.
+a lock before Python 3.12, and `lru_cache` wrappers, which are otherwise pickled by name. It also installs `type_hints`
+and `iterators`.
 """
 
 from __future__ import annotations
@@ -18,6 +19,8 @@ from typing import Any
 import cloudpickle
 
 from rayraft.machine.pickling import cloudpickle_private
+from rayraft.machine.pickling.iterators import restore_itertools_pickling
+from rayraft.machine.pickling.type_hints import register_type_hints
 from rayraft.machine.user_class import without_ray_remote
 from rayraft.util.locks import new_rlock
 
@@ -43,6 +46,8 @@ FUNCTOOLS_REDUCERS: dict[type, Any] = {type(lru_cache(_reduce_lru_cache)): _redu
 if sys.version_info < (3, 12):
     FUNCTOOLS_REDUCERS[cached_property] = _reduce_cached_property
 cloudpickle.Pickler.dispatch_table.update(FUNCTOOLS_REDUCERS)
+register_type_hints()
+restore_itertools_pickling()
 
 
 _cloudpickle_registry_lock = new_rlock()  # cloudpickle's registry of by-value modules is global

@@ -5,7 +5,9 @@ Stored pickles also name these functions, so the unpicklers that intercept them 
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
 
 from cloudpickle import cloudpickle
 
@@ -16,10 +18,17 @@ dynamic_subimport: Final = cloudpickle.dynamic_subimport
 extract_class_dict: Final = cloudpickle._extract_class_dict
 extract_code_globals: Final = cloudpickle._extract_code_globals
 get_cell_contents: Final = cloudpickle._get_cell_contents
+lookup_module_and_name: Final = cloudpickle._lookup_module_and_qualname
 make_skeleton_class: Final = cloudpickle._make_skeleton_class
 make_skeleton_enum: Final = cloudpickle._make_skeleton_enum
 should_pickle_by_reference: Final = cloudpickle._should_pickle_by_reference
 subimport: Final = cloudpickle.subimport
+tracker_id: Final = cloudpickle._get_or_create_tracker_id
+
+
+def wrap_helper(name: str, wrapper: Callable[..., Any]) -> None:
+    """Make all picklers call ``wrapper(original, ...)`` in place of a function that no pickle names."""
+    setattr(cloudpickle, name, partial(wrapper, getattr(cloudpickle, name)))
 
 
 def tracked_class(class_id: str) -> type | None:

@@ -44,6 +44,7 @@ from rayraft.machine.pickling.class_prefix import EXPORTS_MODULE, body_pickle, e
 from rayraft.machine.pickling.external_objects import Foreign, open_if_possible
 from rayraft.machine.pickling.fidelity.fallback import load_with_fallback
 from rayraft.machine.pickling.fidelity.identity import Owner
+from rayraft.util.annotations import annotations_of
 from rayraft.util.buffers import LARGE_BYTES, join
 
 _BY_VALUE_MARKER = b"_make_skeleton_"  # appears in every pickle that contains a class by value
@@ -478,15 +479,17 @@ def _matching_classes(made: type) -> Iterator[type]:
     if "__slots__" in vars(made) and hasattr(made, "__setstate__"):
         # A frozen dataclass with slots has a namesake without them, which cannot load its instances.
         here = [cls for cls in here if hasattr(cls, "__setstate__")]
-    shape = _class_structure(made)
-    return (cls for cls in here if isinstance(cls, type) and cls is not made and _class_structure(cls) == shape)
+    has_fields = sys.version_info < (3, 14) or bool(annotations_of(made))  # stored pickles of 3.14 may lack them
+    shape = _class_structure(made, has_fields)
+    others = (cls for cls in here if isinstance(cls, type) and cls is not made and cls.__name__ == made.__name__)
+    return (cls for cls in others if _class_structure(cls, has_fields) == shape)
 
 
-def _class_structure(cls: type) -> Any:
+def _class_structure(cls: type, has_fields: bool) -> Any:
     """Return a class's name, members and fields. Method bodies are ignored, since a client may have edited them."""
     members = {name for name in vars(cls) if not (name.startswith("_") and name.endswith("_"))} - {"_abc_impl"}
     members.update(vars(cls).get("__slots__", ()))  # a by-value copy lacks their descriptors
     code = getattr(vars(cls).get("__init__"), "__code__", None)
     made_of = (code.co_varnames, code.co_names) if code is not None else None
-    fields = list(vars(cls).get("__annotations__", ()))
+    fields = list(annotations_of(cls)) if has_fields else []
     return cls.__module__, cls.__qualname__, [base.__name__ for base in cls.__bases__], members, made_of, fields

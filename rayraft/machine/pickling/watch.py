@@ -30,6 +30,7 @@ from rayraft.machine.hashing.enums import is_default_pickled_enum
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.arguments import PICKLE_PROTOCOL, PLAIN_TYPES, ValuePickler
 from rayraft.machine.pickling.fidelity.subclasses import PICKLING_HOOKS
+from rayraft.util.annotations import annotations_of
 
 _IMMUTABLE_TYPES = frozenset({CodeType, GetSetDescriptorType, MemberDescriptorType})
 _WRAPPER_TYPES = frozenset({CellType, MappingProxyType, MethodType, classmethod, staticmethod, property})
@@ -130,8 +131,8 @@ class PickleWatch:
         return [kind]
 
     def _visit_class(self, cls: type, omitted: list[Any]) -> list[Any]:
+        reduced = self._watched.reducer_override(cls)  # first, because it may cache the annotations in the class
         omitted += *vars(cls).values(), *_class_header(cls)
-        reduced = self._watched.reducer_override(cls)
         if not is_class_by_value(reduced):
             return []
         self._collections += vars(cls), vars(cls).values()
@@ -142,7 +143,7 @@ class PickleWatch:
     def _visit_function(self, function: FunctionType, omitted: list[Any]) -> list[Any]:
         if not is_by_value(function):
             return []
-        pickled = [vars(function), function.__annotations__, function.__closure__, function.__doc__]
+        pickled = [vars(function), annotations_of(function), function.__closure__, function.__doc__]
         pickled += function.__defaults__, function.__kwdefaults__, *used_globals(function).values()
         omitted += gc.get_referents(function)
         self._holders.append(function)

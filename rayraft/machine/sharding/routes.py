@@ -10,6 +10,7 @@ from typing import Any, Final, TypeAlias
 from zlib import crc32
 
 from rayraft.errors import BadCall, BadConfiguration
+from rayraft.util.annotations import signature_of
 from rayraft.versions import between_versions
 
 MergeFunction: TypeAlias = Callable[..., Any]
@@ -106,7 +107,7 @@ class Route:
             raise BadConfiguration(f"{name}: key= cannot be combined with keys= or prefix=")
         if merge is not None and not callable(merge):
             raise BadConfiguration(f"{name}: merge must be a function that takes a list of results, not {merge!r}")
-        parameters = dict(list(inspect.signature(method).parameters.items())[1:])
+        parameters = dict(list(signature_of(method).parameters.items())[1:])
         known = tuple(parameters)
         for argument in (key, *many, prefix):
             if argument is not None and argument not in known:
@@ -180,7 +181,7 @@ class Route:
         if not inspect.isfunction(self.merge):
             return self.merge(answers)
         call = {**dict(zip(self.parameters, args, strict=False)), **kwargs}
-        asked = list(inspect.signature(self.merge).parameters)[1:]
+        asked = list(signature_of(self.merge).parameters)[1:]
         return self.merge(answers, **{name: call[name] for name in asked if name in call})
 
 

@@ -1,0 +1,123 @@
+"""Pickle the annotations of a script's classes and functions in the versions of Python that evaluate them lazily.
+
+On Python 3.14, cloudpickle fails on a function whose annotations use an undefined name, drops those of a class unless
+something has read them, and pickles a forward reference with all the globals of its module. It also pickles a ``type``
+alias or a parameter such as ``**P`` by name, which a node cannot look up. Stored pickles name `make_alias` and
+`set_alias_value`.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import sys
+import typing
+from collections.abc import Callable
+from functools import partial
+from types import FunctionType
+from typing import Any
+
+import cloudpickle
+
+from rayraft.machine.pickling import cloudpickle_private
+from rayraft.util.annotations import annotations_of
+from rayraft.util.redirect import replace_reference
+
+_COPIED_ATTRIBUTES = "__qualname__", "__module__", "__doc__", "__kwdefaults__", "__dict__"
+
+
+def _function_state(original: Callable[[Any], Any], function: FunctionType) -> Any:
+    try:
+        return original(function)
+    except Exception:
+        if getattr(function, "__annotate__", None) is None:
+            raise
+    # Assigning to the function itself would keep the names undefined for the rest of the program.
+    twin = FunctionType(
+        function.__code__, function.__globals__, function.__name__, function.__defaults__, function.__closure__
+    )
+    for name in _COPIED_ATTRIBUTES:
+        setattr(twin, name, getattr(function, name))
+    twin.__annotations__ = annotations_of(function)
+    return original(twin)
+
+
+def _class_state(original: Callable[[Any], Any], cls: type) -> Any:
+    annotations = annotations_of(cls)
+    attributes, slots = original(cls)
+    attributes.pop("__annotations_cache__", None)
+    if annotations and type(annotations) is dict:  # a metaclass has a descriptor
+        attributes["__annotations__"] = annotations
+    return attributes, slots
+
+
+def _reduce_forward_reference(reference: Any) -> tuple[Any, ...]:
+    text = getattr(reference, "__resolved_str__", reference.__forward_arg__)
+    slots = {name: getattr(reference, name) for name in ("__forward_module__", "__forward_is_class__")}
+    return typing.ForwardRef, (text,), (None, slots)
+
+
+def _alias_value(alias: Any) -> Any:
+    """Return the value of an alias, or a stand-in if it uses an undefined name."""
+    try:
+        return alias.__value__
+    except NameError:
+        if sys.version_info >= (3, 14):
+            from annotationlib import Format, call_evaluate_function
+
+            return call_evaluate_function(alias.evaluate_value, Format.STRING)
+        return Any
+
+
+def _type_variable_parts(original: Callable[[Any], Any], variable: Any) -> Any:
+    try:
+        return original(variable)
+    except NameError:  # only type checkers can know its bound or constraints
+        return variable.__name__, None, (), False, False, cloudpickle_private.tracker_id(variable)
+
+
+def _is_importable(value: Any) -> bool:
+    found = cloudpickle_private.lookup_module_and_name(value, value.__name__)
+    return found is not None and bool(cloudpickle_private.should_pickle_by_reference(found[0]))
+
+
+def _reduce_parameter(parameter: Any) -> str | tuple[Any, ...]:
+    return str(parameter.__name__) if _is_importable(parameter) else (type(parameter), (parameter.__name__,))
+
+
+def _reduce_alias(alias: Any) -> str | tuple[Any, ...]:
+    if _is_importable(alias):
+        return str(alias.__name__)
+    arguments = alias.__module__, alias.__name__, alias.__type_params__
+    return make_alias, arguments, (_alias_value(alias),), None, None, set_alias_value
+
+
+def make_alias(module: str, name: str, parameters: tuple[Any, ...]) -> Any:
+    """Create an alias without its value, which may refer to the alias. It takes its module from the calling code."""
+    if sys.version_info < (3, 12):  # it reads a later version's value without its code
+        return Any
+    make = partial(typing.TypeAliasType, name, object(), type_params=parameters)
+    return eval("make()", {"__name__": module, "make": make})
+
+
+def set_alias_value(alias: Any, state: tuple[Any]) -> None:
+    """Replace the placeholder from `make_alias`. Python has no API for this."""
+    if alias is Any:
+        return
+    addresses = range(id(alias), id(alias) + type(alias).__basicsize__, ctypes.sizeof(ctypes.c_void_p))
+    [address] = (each for each in addresses if ctypes.c_void_p.from_address(each).value == id(alias.__value__))
+    replace_reference(address, state[0])
+
+
+def register_type_hints() -> None:
+    """Extend cloudpickle, but not pickle."""
+    reducers = cloudpickle.Pickler.dispatch_table
+    if sys.version_info >= (3, 12):
+        reducers[typing.TypeAliasType] = _reduce_alias
+        reducers[typing.ParamSpec] = reducers[typing.TypeVarTuple] = _reduce_parameter
+        reducers[typing.ParamSpecArgs] = lambda args: (getattr, (args.__origin__, "args"))
+        reducers[typing.ParamSpecKwargs] = lambda kwargs: (getattr, (kwargs.__origin__, "kwargs"))
+        cloudpickle_private.wrap_helper("_decompose_typevar", _type_variable_parts)
+    if sys.version_info >= (3, 14):
+        reducers[typing.ForwardRef] = _reduce_forward_reference
+        cloudpickle_private.wrap_helper("_function_getstate", _function_state)
+        cloudpickle_private.wrap_helper("_class_getstate", _class_state)
