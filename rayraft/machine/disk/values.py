@@ -20,9 +20,11 @@ from typing import Any
 import cloudpickle
 import google_crc32c
 
+from rayraft.errors import ClassNotLoadable
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.code.modules import MAIN_MODULE, SITE_DIRECTORIES
 from rayraft.machine.hashing.content import content_digest
+from rayraft.machine.pickling.bytecode import CLOUDPICKLE_MARKER, GuardedUnpickler
 from rayraft.machine.pickling.fidelity.fallback import load_with_fallback
 from rayraft.machine.pickling.fidelity.subclasses import subclass_reducer
 from rayraft.machine.pickling.locks import reduce_lock
@@ -73,7 +75,9 @@ class _RecordPickler(cloudpickle.Pickler):  # type: ignore[misc]
         return super().reducer_override(obj) if reduce is None else reduce(obj)
 
 
-class _RecordUnpickler(pickle.Unpickler):
+class _RecordUnpickler(GuardedUnpickler):
+    refusal = ClassNotLoadable  # the outcome of a command must not depend on the version of Python
+
     def __init__(self, data: bytes, classes: list[type], find: FindGlobal | None) -> None:
         super().__init__(io.BytesIO(data))
         self._classes, self._find = classes, find
@@ -153,7 +157,7 @@ def decode_record(record: bytes, classes: list[type], find: FindGlobal | None = 
     if tag == _MOVED_PICKLE:
         positions, data = _split_moved_pickle(data)
         classes = [classes[position] for position in positions]
-    if tag == _SCALAR or not (classes or find):
+    if tag == _SCALAR or not (classes or find or CLOUDPICKLE_MARKER in data):
         return pickle.loads(data)
     return load_with_fallback(_RecordUnpickler(data, classes, find), lambda: io.BytesIO(data))
 

@@ -13,6 +13,7 @@ from cloudpickle import cloudpickle
 
 builtin_type: Final = cloudpickle._builtin_type
 class_setstate: Final = cloudpickle._class_setstate
+code_reduce: Final = cloudpickle._code_reduce
 dynamic_class_reduce: Final = cloudpickle._dynamic_class_reduce
 dynamic_subimport: Final = cloudpickle.dynamic_subimport
 extract_class_dict: Final = cloudpickle._extract_class_dict

@@ -5,7 +5,6 @@ Nodes keep them pickled, so that neither commands nor snapshots depend on that s
 
 from __future__ import annotations
 
-import pickle
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -13,6 +12,7 @@ import cloudpickle
 
 from rayraft.errors import Unreadable
 from rayraft.formats.stored_names import pickled_under_stored_name
+from rayraft.machine.pickling.bytecode import guarded_loads
 from rayraft.util.lazy import load_if_ray_is_imported
 
 
@@ -80,7 +80,7 @@ class Foreign:
                 f"not imported Ray. Use it inside the cluster, or store {kind.storage_advice}"
             )
         try:
-            value = pickle.loads(self.data)
+            value = guarded_loads(self.data)
             if kind.is_alive(value):
                 return value
         except Exception as error:

@@ -21,6 +21,7 @@ from rayraft.errors import Unreadable
 from rayraft.machine.code.former_names import ModuleAndName, classes_by_former_name
 from rayraft.machine.code.modules import MAIN_MODULE
 from rayraft.machine.pickling.by_value import pickle_with_visitor
+from rayraft.machine.pickling.bytecode import name_function_stub
 from rayraft.machine.pickling.unpickling import ClassMappingUnpickler, Skeleton
 from rayraft.machine.pickling.yielding_reader import contains_bytes
 from rayraft.machine.sealed import PickleOutline, Sealed, stub_for_class
@@ -176,10 +177,6 @@ def _make_function_stub(*_: Any) -> Callable[..., NoReturn]:
 _STUB_CODE: Final = _make_function_stub().__code__
 
 
-def _name_function_stub(stub: FunctionType, state: tuple[Any, dict[str, Any]]) -> None:
-    stub.__module__, stub.__qualname__ = state[1]["__module__"], state[1]["__qualname__"]
-
-
 def _import_module(name: str) -> Any:
     with suppress(Exception):
         return importlib.import_module(name)
@@ -197,7 +194,7 @@ class _StubbingUnpickler(ClassMappingUnpickler):
             case "_make_function":
                 return _make_function_stub
             case "_function_setstate":
-                return _name_function_stub
+                return name_function_stub
             case "subimport":
                 return _import_module
             case "_make_skeleton_class" | "_make_skeleton_enum" | "_class_setstate":

@@ -17,6 +17,9 @@ cloudpickle loads such a class in two steps, both of which are intercepted: it c
 sets its attributes. Classes can be compared only after the second step, when instances may already exist. So a call or
 a result whose class turns out to have an existing copy is loaded a second time, with that copy.
 Neither step runs for the classes in a prefix (`class_prefix`) that the receiver already knows.
+
+The methods of a substituted class are dropped, so its instances also load if another version of Python has pickled
+them (`bytecode`).
 """
 
 from __future__ import annotations
@@ -25,13 +28,14 @@ import io
 import pickle
 import re
 import sys
+import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, BinaryIO, NamedTuple, cast, get_origin
 
-from rayraft.errors import RayraftError, Unreadable
+from rayraft.errors import ClassNotLoadable, RayraftError, Unreadable
 from rayraft.formats.actor_handles import legacy_builtin_type
 from rayraft.machine.code.canonical import canonicalize, is_in_use, is_live_in_dry_run, is_original, set_class_state
 from rayraft.machine.code.former_names import ModuleAndName, classes_by_former_name, former_names, moved_class_hint
@@ -40,6 +44,7 @@ from rayraft.machine.code.purpose import Purpose
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.buffer_streams import Part, PartStream
 from rayraft.machine.pickling.by_value import original_class
+from rayraft.machine.pickling.bytecode import CLOUDPICKLE_MARKER, GuardedUnpickler, function_outline
 from rayraft.machine.pickling.class_prefix import EXPORTS_MODULE, body_pickle, exports_pickle, prefix_of
 from rayraft.machine.pickling.external_objects import Foreign, open_if_possible
 from rayraft.machine.pickling.fidelity.fallback import load_with_fallback
@@ -55,6 +60,7 @@ _CLOUDPICKLE_MODULE = "cloudpickle.cloudpickle"
 _STACK_GLOBAL = pickle.STACK_GLOBAL[0]  # searching for an integer is several times as fast as for bytes
 _PROTOCOL_5 = pickle.PROTO + b"\x05"
 _MAX_LOCAL_CLASSES = 1000
+_FIELD_TABLES = "__dataclass_fields__", "_fields", "__pydantic_fields__"
 _EMPTY_STREAM = io.BytesIO()
 # Overrides `loads_result` in workflows and steps, which are shipped by value with their own copies of user classes.
 LOADS_OVERRIDE: ContextVar[Callable[[bytes], Any] | None] = ContextVar("rayraft_own_loads", default=None)
@@ -226,7 +232,7 @@ class _SealedLoader:
 def loads_result(data: bytes | list[Part]) -> Any:
     """Unpickle a result on the client, using the client's own classes for objects and exceptions.
 
-    Raise Unreadable if a module or class is missing.
+    Raise Unreadable if a module or class is missing, or the result needs another version's bytecode.
     """
     own = LOADS_OVERRIDE.get()
     if own is None:
@@ -240,14 +246,25 @@ def loads_with_unpickler(
     """Unpickle a result with the unpickler that ``make`` creates. If ``is_plain``, try the fast path first."""
     if isinstance(data, list) or len(data) > LARGE_BYTES:  # searching it would take longer than loading it
         data = data if isinstance(data, list) else [data]
-    elif is_plain and _BY_VALUE_MARKER not in data and _FOREIGN_MARKER not in data:
+    elif is_plain and CLOUDPICKLE_MARKER not in data and _FOREIGN_MARKER not in data:
         try:
             return pickle.loads(data)
         except Exception:  # the slow path resolves former names and reports what is missing
             pass
     unpickler, reopen = make(data), partial(_open_result, data)
     try:
-        result = load_with_fallback(unpickler, reopen)
+        compared: set[str] = set()
+        while True:
+            try:
+                result = load_with_fallback(unpickler, reopen)
+                break
+            except Exception:
+                # A copy of a class with foreign code is unusable, but shows which local class can replace it.
+                if not unpickler.has_foreign_code or unpickler.new_class_ids() <= compared:
+                    raise
+            compared |= unpickler.new_class_ids()
+            unpickler.match_local_classes()
+            unpickler = make(data)
         return load_with_fallback(make(data), reopen) if unpickler.match_local_classes() else result
     except RayraftError:
         raise
@@ -284,7 +301,7 @@ class Skeleton(NamedTuple):
     extra: Any  # cloudpickle ignores it; workflows store the class's qualified name and ordinal here
 
 
-class ClassMappingUnpickler(pickle.Unpickler):
+class ClassMappingUnpickler(GuardedUnpickler):
     """Substitutes the classes that ``find`` returns by name.
 
     ``created_classes`` holds the classes that it had to build. Of several with one name, it has the last to be
@@ -305,14 +322,37 @@ class ClassMappingUnpickler(pickle.Unpickler):
 
     def load(self) -> Any:
         try:
-            return self._load_value()
+            value = self._load_value()
+        except Exception:
+            if self.has_foreign_code:
+                self._untrack_created_classes()
+            raise
         finally:
             # The memo and the stack hold this object's methods, and the garbage collector cannot see that cycle in
             # every version of Python. Reinitializing clears both, which would otherwise keep the value alive forever.
             super().__init__(_EMPTY_STREAM)
+        self.check_code()
+        return value
 
     def _load_value(self) -> Any:
-        return super().load()
+        return pickle.Unpickler.load(self)
+
+    def _stub_in_use(self) -> str:
+        """Let go of the created classes meanwhile, because only the dropped methods may have needed some of them."""
+        by_name: Mapping[ModuleAndName, type] = weakref.WeakValueDictionary(self.created_classes.items())
+        created = [*map(weakref.ref, self.all_created_classes)]
+        self.created_classes, self.all_created_classes = {}, []
+        name = super()._stub_in_use()
+        self.created_classes = dict(by_name)
+        self.all_created_classes = [cls for reference in created if (cls := reference()) is not None]
+        if name:
+            self._untrack_created_classes()
+        return name
+
+    def _untrack_created_classes(self) -> None:
+        """Keep later loads from reusing classes whose methods may be stubs."""
+        for cls in self.all_created_classes:
+            cloudpickle_private.redirect_tracked_classes(cls, None)
 
     def find_class(self, module: str, name: str) -> Any:
         if module == EXPORTS_MODULE:
@@ -326,7 +366,7 @@ class ClassMappingUnpickler(pickle.Unpickler):
                 case "_class_setstate":
                     return self._set_class_state
                 case "_builtin_type":
-                    return legacy_builtin_type
+                    return self._guard_helper(name, legacy_builtin_type)
                 case "subimport" if self.records_imports:
                     return _import_for_code
         unpickled_globals.add((module, name))
@@ -370,6 +410,7 @@ class _StateUnpickler(ClassMappingUnpickler):
     """Unpickles a state on a node. Rebuilds a script class if the node's copy derives from another copy of its base."""
 
     records_imports = True
+    refusal = ClassNotLoadable
 
     def _create_class(self, skeleton: Skeleton) -> Any:
         if (known := cloudpickle_private.tracked_class(skeleton.class_id)) is not None:
@@ -457,13 +498,19 @@ class ResultUnpickler(ClassMappingUnpickler):
             self._new_classes_by_id[class_id] = made
         return made
 
+    def new_class_ids(self) -> set[str]:
+        """Return the IDs of the newly built classes that have their attributes, and so can be compared."""
+        return {class_id for class_id, made in self._new_classes_by_id.items() if id(made) not in self._incomplete}
+
     def match_local_classes(self) -> bool:
         """Look for local classes that match the newly built ones, and return whether there are any."""
         if len(self._local_classes) > _MAX_LOCAL_CLASSES:
             self._local_classes.clear()
+        is_foreign = self.has_foreign_code
         matches = {
-            class_id: (_lookup_in_main_module(made.__name__), next(_matching_classes(made), None))
+            class_id: (_lookup_in_main_module(made.__name__), next(_matching_classes(made, is_foreign), None))
             for class_id, made in self._new_classes_by_id.items()
+            if id(made) not in self._incomplete
         }
         self._local_classes.update(matches)
         return any(own is not None for _, own in matches.values())
@@ -473,23 +520,39 @@ def _lookup_in_main_module(name: str) -> Any:
     return getattr(sys.modules.get(MAIN_MODULE), name, None)
 
 
-def _matching_classes(made: type) -> Iterator[type]:
+def _matching_classes(made: type, is_foreign: bool) -> Iterator[type]:
     """Yield this process's classes, from its script or from a task, with the same name and shape as ``made``."""
     here = [_lookup_in_main_module(made.__name__), *cloudpickle_private.tracked_classes()]
     if "__slots__" in vars(made) and hasattr(made, "__setstate__"):
         # A frozen dataclass with slots has a namesake without them, which cannot load its instances.
         here = [cls for cls in here if hasattr(cls, "__setstate__")]
     has_fields = sys.version_info < (3, 14) or bool(annotations_of(made))  # stored pickles of 3.14 may lack them
-    shape = _class_structure(made, has_fields)
+    structure = _portable_class_structure if is_foreign else partial(_class_structure, has_fields=has_fields)
+    shape = structure(made)
     others = (cls for cls in here if isinstance(cls, type) and cls is not made and cls.__name__ == made.__name__)
-    return (cls for cls in others if _class_structure(cls, has_fields) == shape)
+    return (cls for cls in others if structure(cls) == shape)
 
 
 def _class_structure(cls: type, has_fields: bool) -> Any:
     """Return a class's name, members and fields. Method bodies are ignored, since a client may have edited them."""
-    members = {name for name in vars(cls) if not (name.startswith("_") and name.endswith("_"))} - {"_abc_impl"}
-    members.update(vars(cls).get("__slots__", ()))  # a by-value copy lacks their descriptors
     code = getattr(vars(cls).get("__init__"), "__code__", None)
     made_of = (code.co_varnames, code.co_names) if code is not None else None
     fields = list(annotations_of(cls)) if has_fields else []
-    return cls.__module__, cls.__qualname__, [base.__name__ for base in cls.__bases__], members, made_of, fields
+    return _names_in_class(cls), made_of, fields
+
+
+def _portable_class_structure(cls: type) -> Any:
+    """Like `_class_structure`, but the same in every version of Python, each of which generates other methods."""
+    return _names_in_class(cls), _declared_fields(cls) or function_outline(vars(cls).get("__init__"))
+
+
+def _declared_fields(cls: type) -> list[str]:
+    """Return the fields of a dataclass, a named tuple or a Pydantic model."""
+    tables = (vars(cls).get(name) for name in _FIELD_TABLES)
+    return [name for table in tables if isinstance(table, (dict, tuple)) for name in table]
+
+
+def _names_in_class(cls: type) -> Any:
+    members = {name for name in vars(cls) if not (name.startswith("_") and name.endswith("_"))} - {"_abc_impl"}
+    members.update(vars(cls).get("__slots__", ()))  # a by-value copy lacks their descriptors
+    return cls.__module__, cls.__qualname__, [base.__name__ for base in cls.__bases__], members

@@ -16,6 +16,7 @@ from rayraft.formats.durable_methods import with_current_methods
 from rayraft.machine.code.former_names import ModuleAndName, classes_by_former_name, former_names
 from rayraft.machine.code.modules import MAIN_MODULE
 from rayraft.machine.pickling import cloudpickle_private
+from rayraft.machine.pickling.bytecode import guarded_loads
 from rayraft.machine.pickling.unpickling import ClassMappingUnpickler, Skeleton
 from rayraft.ray import private
 from rayraft.ray.durable.declaration import DECLARATION_ATTRIBUTE
@@ -67,7 +68,7 @@ class ScriptClasses:
 
     def load_own(self, short_name: str, name: str, ray_id: str, pickled: bytes) -> Any:
         found = self.find(MAIN_MODULE, short_name, Identity(name, True, ray_id))
-        return pickle.loads(pickled) if found is None else found
+        return guarded_loads(pickled) if found is None else found
 
     def find_renamed(self, module: str, name: str) -> type | None:
         outer, _, own = f"{module}.{name}".rpartition(".")
@@ -110,7 +111,7 @@ class ScriptClasses:
 
 def load_script_class(short_name: str, name: str, ray_id: str, pickled: bytes) -> Any:
     """Stored pickles name this function, and `ScriptUnpickler` replaces it with `ScriptClasses.load_own`."""
-    return pickle.loads(pickled)
+    return guarded_loads(pickled)
 
 
 class ScriptUnpickler(ClassMappingUnpickler):

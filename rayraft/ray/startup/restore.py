@@ -14,8 +14,6 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
-import cloudpickle
-
 from rayraft.archive.options import Archive
 from rayraft.archive.restore_time import parse_restore_time
 from rayraft.archive.restoring import chosen_point, format_time
@@ -27,6 +25,7 @@ from rayraft.machine.code.canonical import qualified_class_name
 from rayraft.machine.code.classes import read_attached_sources
 from rayraft.machine.code.modules import MAIN_MODULE, restoring_overlay
 from rayraft.machine.keyvalue_disk import DiskKeyValue
+from rayraft.machine.pickling.bytecode import guarded_loads
 from rayraft.machine.pickling.state import has_store_state
 from rayraft.machine.sharding.by_key import check_reshardable
 from rayraft.raft.types import Configuration, NodeId, SnapshotMeta
@@ -244,7 +243,7 @@ def _convert_to_disk(options: StartOptions, header: BackupHeader, groups: Sequen
 
 def _class_from_backup(header: BackupHeader, path: Path) -> tuple[type, Sequence[Any], Mapping[str, Any]]:
     try:
-        cls, args, kwargs = cloudpickle.loads(header.machine)
+        cls, args, kwargs = guarded_loads(header.machine)
     except Exception as error:
         raise BadConfiguration(
             f"the class {header.machine_name} in {path} cannot be loaded here ({type(error).__name__}: {error}). Run "

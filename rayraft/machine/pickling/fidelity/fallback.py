@@ -17,6 +17,7 @@ from typing import Any, BinaryIO, ClassVar
 
 from rayraft.errors import RayraftError
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
+from rayraft.machine.pickling.bytecode import GuardedUnpickler
 from rayraft.machine.pickling.fidelity.subclasses import (
     PICKLING_HOOKS,
     builtin_base,
@@ -39,7 +40,7 @@ def without_fallback() -> Iterator[None]:
         _is_enabled.reset(token)
 
 
-def load_with_fallback(unpickler: pickle.Unpickler, reopen: Callable[[], BinaryIO]) -> Any:
+def load_with_fallback(unpickler: GuardedUnpickler, reopen: Callable[[], BinaryIO]) -> Any:
     """Return ``unpickler.load()``. ``reopen`` returns a stream at the start of the same pickle."""
     try:
         return unpickler.load()
@@ -47,9 +48,12 @@ def load_with_fallback(unpickler: pickle.Unpickler, reopen: Callable[[], BinaryI
         if isinstance(error, RayraftError) or APPLY_CONTEXT.predates(FALLBACK_RULES) or not _is_enabled.get():
             raise
         try:
-            return _load_in_two_passes(unpickler.find_class, reopen)
+            value = _load_in_two_passes(unpickler.find_class, reopen)
         except (*_INCOMPLETE_OBJECT_ERRORS, pickle.UnpicklingError):
             pass
+        else:
+            unpickler.check_code()
+            return value
         raise
 
 
@@ -77,7 +81,9 @@ def _set_attributes(obj: Any, state: Any) -> None:
     if attributes is not None:
         vars(obj).update(attributes.items())
     for name, value in (slots or {}).items():
-        object.__setattr__(obj, name, value)  # the class may be frozen
+        # A later version of Python describes a dataclass and its fields with more slots.
+        if type(obj).__module__ != "dataclasses" or hasattr(type(obj), name):
+            object.__setattr__(obj, name, value)  # the class may be frozen
 
 
 class _FallbackUnpickler(pickle._Unpickler):
