@@ -88,7 +88,15 @@ def bump(value):
     value.number += 1
 """,
     "frozen": f"@dataclass(frozen=True)\nclass Item:\n{_FIELDS}{_READ_METHOD}{_ITEM_FUNCTIONS}",
-    "slots": f"@dataclass(frozen=True, slots=True)\nclass Item:\n{_FIELDS}{_READ_METHOD}{_ITEM_FUNCTIONS}",
+    # A method refers to the class that `dataclass` replaces. Before Python 3.14, the generated methods do so too.
+    "slots": f"""
+def frozen_with_slots(cls):
+    cls.replaced_class = lambda self: cls
+    return dataclass(frozen=True, slots=True)(cls)
+
+@frozen_with_slots
+class Item:
+{_FIELDS}{_READ_METHOD}{_ITEM_FUNCTIONS}""",
     "named tuple": f"""
 class Item(NamedTuple):
 {_FIELDS}    $EXTRA_FIELD
@@ -148,7 +156,7 @@ def show(rows, key):
         return True
     try:
         return read(rows[key])
-    except TypeError:
+    except (TypeError, ModuleNotFoundError):  # an upgrade may drop a module that only unreadable values refer to
         return "unreadable"
 
 @rayraft.by_key($NAMES)
