@@ -38,7 +38,7 @@ def test_importing_rayraft_loads_only_stored_names_lazy_imports_and_fork_detecti
         loaded = {name for name in sys.modules if name.startswith(("ray", "rocks"))}
         assert {name.removeprefix("rayraft.") for name in loaded} == {
             "rayraft", "formats", "formats.api_names", "formats.importer", "formats.stored_names",
-            "machine.fidelity.identity", "util", "util.lazy", "util.per_process",
+            "machine.fidelity.identity", "util", "util.lazy", "util.locks", "util.per_process",
         }
         """)
 
