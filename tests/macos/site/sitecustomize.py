@@ -70,8 +70,10 @@ class Checked:
 
 
 class Darwin(ModuleType):
-    @property
-    def platform(self) -> str:
+    def __getattribute__(self, name: str) -> Any:
+        """Python 3.14 would skip a property of a module, once it has specialized the code that reads it."""
+        if name != "platform":
+            return super().__getattribute__(name)
         return "darwin" if str(sys._getframe(1).f_globals.get("__name__")).startswith("rayraft") else "linux"
 
 
@@ -79,6 +81,8 @@ if __name__ == "sitecustomize":
     for module, pattern in LINUX_ONLY.items():
         for name in filter(re.compile(pattern).fullmatch, dir(module)):
             delattr(module, name)
+    if hasattr(os, "process_cpu_count"):  # as `os` defines it where `sched_getaffinity` is missing
+        os.process_cpu_count = os.cpu_count
     vars(fcntl).setdefault("F_FULLFSYNC", fcntl.F_GETFD)  # a stand-in that only checks the descriptor
     vars(selectors).pop("EpollSelector", None)
     importlib.reload(selectors)  # so that asyncio chooses again
