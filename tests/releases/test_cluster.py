@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -66,7 +67,11 @@ def test_group_stored_by_an_older_release_starts(
     if "parent/0" in found.get("runs", ()):  # its worker and its runtime environment are gone
         child = rayraft.Flow(handle, "parent/0")
         child.send("go")
-        assert child.result(120) == ((0, "before"), "go", ("end", "after"))
+        if found["python"] == [*sys.version_info[:2]]:
+            assert child.result(120) == ((0, "before"), "go", ("end", "after"))
+        else:
+            with pytest.raises(rayraft.Unreadable, match="bytecode of another version of Python"):
+                child.result(120)
 
 
 @pytest.mark.parametrize("sample", samples(backups=True)[-1:])
