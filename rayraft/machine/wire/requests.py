@@ -57,7 +57,8 @@ OWNERSHIP_RULES = 5  # a shard refuses a command for the keys of another, even b
 CHUNK_RULES = 5  # replicas compare digests that hash large containers in chunks
 COMPARISON_RULES = 5  # `compare_and_swap` compares paths, and instances of a script's classes with methods, by content
 HANDOVER_RULES = 5  # an upgrade does not copy large attributes, so their sets keep their order
-LATEST_RULES = 5
+RECOVERY_RULES = 6  # see the table of levels in docs/contributing/formats.md
+LATEST_RULES = 6
 RequestKey: TypeAlias = tuple[int, int]  # (session, number)
 
 _REQUEST_HEADER = struct.Struct("<QQQ")

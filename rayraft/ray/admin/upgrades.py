@@ -36,13 +36,13 @@ from rayraft.ray.admin.group import GroupActors, new_client
 from rayraft.ray.discovery.names import is_shard, shard_number_of
 from rayraft.ray.reports import received_reports
 from rayraft.ray.spec import NodeReport
-from rayraft.ray.wire import PROTOCOL_VERSION
 from rayraft.sharding.manifest import random_id
 from rayraft.versions import __version__
 
 log = logging.getLogger("rayraft")
 CODE_COMPARISON_TIMEOUT_SECONDS = 10.0
 MIN_UPGRADE_TIMEOUT_SECONDS = 1.0  # minimum timeout for the upgrade command once the dry run has passed
+WHOLE_STATE_PROTOCOL = 17  # the first in which a leader checks the state of a `KeyValue` subclass in an upgrade
 
 
 def code_differences(cluster: GroupActors, node: NodeId, cls: type, founding: bytes, *, strict: bool) -> list[str]:
@@ -234,7 +234,7 @@ def _check_state_conversion(cluster: GroupActors, cls: type) -> None:
     """Raise UpgradeFailed if an older leader, which does not check this, could pass on a `KeyValue`'s own state."""
     if not overrides_store_state(cls) or MIGRATE_HOOK in vars(cls):
         return
-    if any(report.protocol < PROTOCOL_VERSION for report in received_reports(cluster.status()).values()):
+    if any(report.protocol < WHOLE_STATE_PROTOCOL for report in received_reports(cluster.status()).values()):
         raise UpgradeFailed(
             f"{cluster.name!r} was not upgraded to the new {cls.__name__}, and nothing was changed: a KeyValue with "
             f"its own __getstate__ needs rayraft {__version__} on every node. Run `rayraft restart` first"

@@ -26,7 +26,7 @@ from rayraft.errors import (
     StorageError,
     WrongDirectory,
 )
-from rayraft.machine.wire.requests import KEY_RULES, LATEST_RULES
+from rayraft.machine.wire.requests import AGREEMENT_RULES, KEY_RULES, LATEST_RULES
 from rayraft.raft.quorum import VoteResult, majority, vote_result
 from rayraft.raft.types import INITIAL_SNAPSHOT, Configuration, NodeId
 from rayraft.ray.admin import membership
@@ -84,7 +84,6 @@ from rayraft.ray.startup.initial_class import is_built_in
 from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.startup.plan import StartPlan, directory_in_use_error, plan_start, survey_when_ready
 from rayraft.ray.startup.resume_marker import mark_resuming
-from rayraft.ray.wire import PROTOCOL_VERSION
 
 MAX_NODES_PER_HOST = 64  # per host, because the host's actor name lists all its nodes
 RESTART_POLL_SECONDS = 0.2
@@ -92,6 +91,7 @@ DAMAGE_REPORT_SECONDS = 10.0
 BLANK_STATES = (NodeState.BLANK, NodeState.FORMATTED)
 AWAITED_PEERS_TIMEOUT_SECONDS = 5.0
 ANNOUNCE_RULES_SECONDS = 5.0
+_RULES_OF_EARLIER_PROTOCOLS = {16: KEY_RULES, 17: AGREEMENT_RULES}
 CallNodes = Callable[..., dict[NodeId, Any]]  # `call_nodes`, bound to a cluster
 
 
@@ -322,8 +322,9 @@ def _bootstrap(
 
 
 def supported_rules(reports: Iterable[NodeReport]) -> int:
-    """Return the newest rules that all these nodes support. Those of the previous release support `KEY_RULES`."""
-    return LATEST_RULES if all(report.protocol >= PROTOCOL_VERSION for report in reports) else KEY_RULES
+    """Return the newest rules that all these nodes support."""
+    protocol = min(report.protocol for report in reports)
+    return _RULES_OF_EARLIER_PROTOCOLS.get(protocol, LATEST_RULES)
 
 
 def _announce_rules(cluster: Cluster, reports: Mapping[NodeId, NodeReport]) -> None:

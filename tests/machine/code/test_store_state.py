@@ -17,7 +17,7 @@ from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.wire.requests import WHOLE_STATE_RULES
 from rayraft.ray.admin import upgrades
 from rayraft.ray.startup.stored_code import describe_upgrade
-from rayraft.ray.wire import PROTOCOL_VERSION
+from rayraft.ray.wire import OLDEST_PROTOCOL, PROTOCOL_VERSION
 from rayraft.testing import Sandbox
 from rayraft.versions import __version__
 from tests.machine.support import ask, restored, run, saved
@@ -244,7 +244,7 @@ def test_upgrade_in_an_earlier_log_replays_with_the_inherited_state(
 
 
 def test_upgrade_waits_for_the_nodes_of_the_previous_release(monkeypatch: pytest.MonkeyPatch) -> None:
-    reports = {1: SimpleNamespace(protocol=PROTOCOL_VERSION), 2: SimpleNamespace(protocol=PROTOCOL_VERSION - 1)}
+    reports = {1: SimpleNamespace(protocol=PROTOCOL_VERSION), 2: SimpleNamespace(protocol=OLDEST_PROTOCOL)}
     monkeypatch.setattr(upgrades, "received_reports", lambda status: reports)
     upgrades._check_state_conversion(GROUP, Stored)
     with pytest.raises(rayraft.UpgradeFailed, match="rayraft restart"):
