@@ -14,7 +14,7 @@ from rayraft.machine.checks.packages import InstalledPackages
 from rayraft.machine.code.classes import pack_class
 from rayraft.machine.objects import UPGRADE_COMMAND
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.wire.requests import LATEST_RULES, Consistency, Status, encode_request
+from rayraft.machine.wire.requests import KEY_RULES, LATEST_RULES, Consistency, Status, encode_request
 from rayraft.raft.types import AnyMessage, Extension, NodeId
 from rayraft.replica import Replica
 from rayraft.storage.crash_marker import CrashMarker, CrashRecord
@@ -115,7 +115,7 @@ class Agreeing(Group):
 
     def start(self, node: NodeId, **more: Any) -> None:
         super().start(node, deaths=CrashMarker(self.crash_records.setdefault(node, CrashRecord())))
-        self[node].raft.rules = LATEST_RULES - (node in self.old_nodes)
+        self[node].raft.rules = KEY_RULES if node in self.old_nodes else LATEST_RULES
         if node not in self.old_nodes:
             self[node].enable_agreement(next(_SALTS))
 
