@@ -201,7 +201,7 @@ class ReplicatedMachine:
             if entry.index == 1:
                 self.machine.construct()
             if entry.kind is EntryKind.NOOP:
-                self.observer.on_noop(entry.index)
+                self.observer.on_noop(entry.index, entry.term)
             self.archive.record_raft_entry(entry)
             self.fragments.release_unused(entry.term)  # drops what an earlier leader left incomplete
             return []
@@ -246,12 +246,13 @@ class ReplicatedMachine:
         positions = count()
         lazy_replies = map(self._apply_request, repeat(entry.index), positions, requests)
         if self.machine.has_user_class or batch.seed:  # an upgrade of a built-in class may run a user's migration
+            APPLY_CONTEXT.on_outside = self.observer.note_outside
             with APPLY_CONTEXT.during_users_entry(self.services):
                 replies = list(lazy_replies)
         else:
             replies = list(lazy_replies)
-        if self.observer.is_observing:
-            self.observer.end_entry()
+        if self.observer.is_observing or self.observer.outside_commands:
+            self.observer.end_entry(entry.index, entry.term)
         if self._read_environment is not None and self.machine.has_user_class:  # the entry upgraded a built-in class
             self._start_recording()
         return replies

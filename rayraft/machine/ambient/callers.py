@@ -24,6 +24,18 @@ _PACKAGES_WITH_REAL_SOURCES = _INCIDENTAL_PACKAGES | {
     "tempfile",
     "threading",
 }
+# These read source code, or describe the installation. `importlib.resources` is not one: it reads the user's data too.
+_READERS_OF_INSTALLATION = (_INCIDENTAL_PACKAGES - {"importlib"}) | {
+    "importlib._bootstrap",
+    "importlib._bootstrap_external",
+    "importlib.metadata",
+    "joblib.externals.loky.backend.context",
+    "linecache",
+    "mimetypes",
+    "platform",
+    "threadpoolctl",
+    "traceback",
+}
 
 
 def is_in_current_command() -> bool:
@@ -42,9 +54,15 @@ def is_users_submission(frame: FrameType | None) -> bool:
     return _serves_users_method(frame, _INCIDENTAL_PACKAGES, "rayraft.machine.")
 
 
-def _serves_users_method(frame: FrameType | None, excluded_packages: frozenset[str], outer_prefix: str) -> bool:
+def is_users_access(frame: FrameType | None, *, is_in_helper: bool) -> bool:
+    """Return whether ``frame`` uses a file, a socket or a process for the user's method, or for a thread of it."""
+    return _serves_users_method(frame, _READERS_OF_INSTALLATION, "rayraft.", has_users_frame=is_in_helper)
+
+
+def _serves_users_method(
+    frame: FrameType | None, excluded: frozenset[str], outer_prefix: str, *, has_users_frame: bool = False
+) -> bool:
     """Walk up the stack as far as the first module whose name starts with ``outer_prefix``."""
-    has_users_frame = False
     while frame is not None:
         module = str(frame.f_globals.get("__name__"))
         if module.startswith(outer_prefix):
@@ -52,7 +70,7 @@ def _serves_users_method(frame: FrameType | None, excluded_packages: frozenset[s
         package = module.partition(".")[0]
         function = frame.f_code.co_name
         is_import = function == "<module>" and "__spec__" in frame.f_locals  # unlike code that is passed to eval
-        if package in excluded_packages or is_import or function == "__del__":
+        if package in excluded or module in excluded or is_import or function == "__del__":
             return False
         if package == "asyncio" and not has_users_frame:  # an event loop's own timeouts, unlike the coroutines in it
             return False

@@ -1,10 +1,11 @@
-"""Redirect the clocks and random sources of a process that runs a user's class."""
+"""Redirect the clocks and random sources of a process that runs a user's class, and watch what else it uses."""
 
 from __future__ import annotations
 
 import threading
 
 from rayraft.machine.ambient.clocks import redirect_clocks
+from rayraft.machine.ambient.outside import watch_outside
 from rayraft.machine.ambient.randomness import redirect_random_sources
 from rayraft.machine.pickling.global_generators import watch_imports
 from rayraft.util.locks import new_lock
@@ -22,4 +23,5 @@ def redirect_sources() -> None:
             redirect_clocks()
             redirect_random_sources()
             watch_imports()
+            watch_outside()
             _is_done.set()

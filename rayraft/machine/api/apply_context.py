@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING
 
@@ -35,6 +35,7 @@ class ApplyContext:
         "index",
         "is_in_guard",
         "leader_validated_calls",
+        "on_outside",
         "rules",
         "seed",
         "services",
@@ -55,6 +56,7 @@ class ApplyContext:
         self.seed, self.wall_time = b"", 0  # those of the command's `CommandBatch`
         self.draw_count = 0  # how often the entry has drawn random bytes
         self.thread = 0  # the one that runs a user's commands
+        self.on_outside: Callable[[], None] = lambda: None  # called when a command uses a file, a socket or a process
 
     @property
     def command_purpose(self) -> Purpose:

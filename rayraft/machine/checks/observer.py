@@ -86,12 +86,18 @@ class CommandObserver:
     started. It adds no frame to a command's stack, whose depth must be the same in every version.
 
     A call of a command that is known to be nondeterministic salts the checksum of the results (`ResultChain`).
+
+    A command that has used the outside world counts as one, but only on a leader. A library may read a file once per
+    process, so a replay or a follower can use it where the leader did not, and must still match the leader's checksum.
+    Such a node keeps the ``outside_commands`` until it leads, or gets another state.
     """
 
     def __init__(self, instance: Instance) -> None:
         self._instance = instance
         # Given an entry's term, returns the digest tag, or None if no sample is needed. Only a node sets this.
         self.sampling_tag: Callable[[int], str | None] | None = None
+        self.is_leading: Callable[[int], bool] = lambda term: False  # in that term. Only a node sets this.
+        self.outside_commands: set[str] = set()  # "" stands for rayraft's own, such as an upgrade with its migration
         self.results = ResultChain()
         self.samples = deque[Sample](maxlen=MAX_SAMPLES)
         self.warnings: dict[str, str] = {}  # by subject; a class upgrade clears them
@@ -115,17 +121,37 @@ class CommandObserver:
         if term != self._term or self._version != self._instance.last_upgrade.version:
             self._start_over()
         self._index, self._term, self._number = index, term, 0
+        self.is_observing = self._needs_agreement()
+
+    def _needs_agreement(self) -> bool:
         # The declaration is not inherited, because a subclass has commands of its own.
         is_declared = self._instance.cls.__dict__.get(DETERMINISTIC_ATTRIBUTE) is True
-        self.is_observing = not is_declared and APPLY_CONTEXT.rules >= AGREEMENT_RULES
+        return not is_declared and APPLY_CONTEXT.rules >= AGREEMENT_RULES
 
-    def end_entry(self) -> None:
+    def note_outside(self) -> None:
+        """Record that the running command uses a file, a socket or a process."""
+        if self._needs_agreement():
+            self.outside_commands.add(self.command)
+
+    def end_entry(self, index: int, term: int) -> None:
         self.is_observing = False
-        if self.results.entry_commands:
-            self.results.end_entry(self._index)
+        has_salt = bool(self.outside_commands) and self._salt_if_leading(term)
+        if self.results.entry_commands or has_salt:
+            self.results.end_entry(index)
 
-    def on_noop(self, index: int) -> None:
+    def _salt_if_leading(self, term: int) -> bool:
+        if not self.is_leading(term):
+            return False
+        commands, self.outside_commands = self.outside_commands, set()
+        for command in commands - {""}:  # later calls may use a connection or a value that this one has kept
+            self.mark_nondeterministic(command, is_certain=True)
+        self.results.must_salt = True
+        return True
+
+    def on_noop(self, index: int, term: int) -> None:
         """Give a leader's no-op a checksum, so that each leader has one that no earlier leader can have proposed."""
+        if self.outside_commands:
+            self._salt_if_leading(term)
         if self.results.latest.entry or self.results.must_salt:
             self.results.end_entry(index)
 
@@ -184,6 +210,7 @@ class CommandObserver:
         self._start_over()
         self.results.restart(saved.checksum, saved.salted_at)
         self.samples.clear()
+        self.outside_commands.clear()
         self._term = saved.term
         self._counts = saved.counts
         for command in self._nondeterministic:

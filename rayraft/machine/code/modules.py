@@ -171,7 +171,12 @@ def _is_user_module(name: str, file: str, packages: Collection[str]) -> bool:
     if not file:
         paths = list(getattr(sys.modules.get(name), "__path__", ()))
         return bool(paths) and all(_is_user_module(name, f"{path}/", packages) for path in paths)
-    return SITE_DIRECTORIES.isdisjoint(Path(file).parts) and not file.startswith(_stdlib_prefixes())
+    return not is_installed_file(file)
+
+
+def is_installed_file(file: str) -> bool:
+    """Return whether an absolute path belongs to Python or to an installed package."""
+    return not SITE_DIRECTORIES.isdisjoint(Path(file).parts) or file.startswith(_stdlib_prefixes())
 
 
 @cache

@@ -80,6 +80,7 @@ class ResultAgreement:
         self._chain = machine.observer.results
         self._chain.salt = salt
         machine.observer.sampling_tag = self._sampling_tag
+        machine.observer.is_leading = lambda term: raft.is_leader and term == raft.term
         self._acceptor = Acceptor(raft.log, self._chain, health, marker)
         self._restart_count = self._chain.restart_count
         self.held: deque[tuple[int, float, ReplyCallback, bytes]] = deque()  # with the index it needs, and since when

@@ -1,0 +1,72 @@
+"""Observe, with an audit hook, whether a command uses a file, a socket or a process.
+
+All replicas may find the same file, so comparing them does not show that a replay could find another.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import zoneinfo
+from pathlib import Path
+from types import FrameType
+from typing import Any
+from weakref import WeakSet
+
+from rayraft.machine.ambient.callers import is_users_access
+from rayraft.machine.api.apply_context import APPLY_CONTEXT
+from rayraft.machine.code.modules import is_installed_file
+
+_READING_EVENTS = frozenset({"open", "os.listdir", "os.scandir", "glob.glob"})  # their first argument is a path
+_THREAD_EVENTS = frozenset({"_thread.start_new_thread", "_thread.start_joinable_thread"})
+_EVENTS = frozenset(
+    {
+        *_READING_EVENTS,
+        *_THREAD_EVENTS,
+        *("os.chmod", "os.chown", "os.link", "os.mkdir", "os.remove", "os.rename", "os.rmdir", "os.symlink"),
+        *("os.truncate", "os.utime", "os.getxattr", "os.setxattr", "sqlite3.connect"),
+        *("socket.bind", "socket.connect", "socket.sendmsg", "socket.sendto", "http.client.send"),
+        *("socket.getaddrinfo", "socket.gethostbyaddr", "socket.gethostbyname", "socket.gethostname"),
+        *("subprocess.Popen", "os.fork", "os.forkpty", "os.kill", "os.posix_spawn", "os.system"),
+    }
+)
+_CONSTANT_PATHS = (os.devnull, "/etc/localtime", "/etc/timezone", *zoneinfo.TZPATH)
+_helpers = WeakSet[threading.Thread]()  # the threads that commands have started, which a pool keeps for later ones
+
+
+def watch_outside() -> None:
+    sys.addaudithook(_on_event)
+
+
+def _on_event(event: str, args: tuple[Any, ...]) -> None:
+    """Python calls this for every audit event of the process, such as each call of `id`."""
+    if event not in _EVENTS or APPLY_CONTEXT.entry_services is None:
+        return
+    if not _serves_command(sys._getframe().f_back):
+        return
+    if event in _THREAD_EVENTS:
+        thread = getattr(args[0], "__self__", None)
+        if isinstance(thread, threading.Thread):
+            _helpers.add(thread)
+    elif not _is_repeatable(event, args):
+        APPLY_CONTEXT.on_outside()
+
+
+def _serves_command(frame: FrameType | None) -> bool:
+    if APPLY_CONTEXT.is_in_command():
+        return is_users_access(frame, is_in_helper=False)
+    return bool(_helpers) and threading.current_thread() in _helpers and is_users_access(frame, is_in_helper=True)
+
+
+def _is_repeatable(event: str, args: tuple[Any, ...]) -> bool:
+    """Return whether the event concerns only memory, time zone data, or the files of Python and its packages."""
+    if not args or not isinstance(args[0], str | bytes | os.PathLike):
+        return False
+    name = os.fsdecode(args[0])
+    if event == "sqlite3.connect":
+        return name in ("", ":memory:") or name.startswith("file::memory:") or "mode=memory" in name
+    if event not in _READING_EVENTS:
+        return False
+    path = os.path.abspath(name)
+    return is_installed_file(path) or any(map(Path(path).is_relative_to, _CONSTANT_PATHS))
