@@ -19,7 +19,7 @@ from rayraft.client.guarded.cancellation import raise_postponed_cancellation
 from rayraft.client.hints import reject_await
 from rayraft.client.process.interrupts import SafeCondition, wait_for
 from rayraft.client.scope import WORKFLOW_SCOPE, is_in_workflow_function
-from rayraft.client.started import RECEIVING_METHODS, StartedCall
+from rayraft.client.started import RECEIVING_METHODS, StartedCall, finish_withdrawals
 
 Owner = TypeVar("Owner")
 Arguments = ParamSpec("Arguments")
@@ -244,6 +244,7 @@ def start_remote(steps: WaitGenerator[Value], method: str) -> Coroutine[Any, Any
         return cast("Coroutine[Any, Any, Value]", WORKFLOW_SCOPE.get().start_remote(steps, method))
     if method in RECEIVING_METHODS:
         raise_postponed_cancellation()
+    finish_withdrawals()
     remaining = send_first_call(steps)
     next(remaining)
     return cast("Coroutine[Any, Any, Value]", StartedCall(method, remaining))
@@ -278,6 +279,7 @@ def send_first_call(steps: WaitGenerator[Value]) -> Generator[Any, Any, Value]:
 
 def wait(generator: WaitGenerator[Value]) -> Value:
     """Run the generator in this thread. Exceptions from waits, including Ctrl-C, are thrown into it."""
+    finish_withdrawals()
     try:
         awaited = next(generator)
         while True:
@@ -294,6 +296,7 @@ def wait(generator: WaitGenerator[Value]) -> Value:
 
 async def wait_async(generator: WaitGenerator[Value]) -> Value:
     """Run the generator in this coroutine. Exceptions from waits, including cancellation, are thrown into it."""
+    finish_withdrawals()
     try:
         awaited = next(generator)
         while True:

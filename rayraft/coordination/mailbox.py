@@ -23,7 +23,7 @@ from rayraft.client.process.identity import this_process
 from rayraft.client.process.process_exit import ExitStage, call_at_exit, run_with_timeout
 from rayraft.client.requests.node_errors import copy_error
 from rayraft.client.results import Result
-from rayraft.client.started import Withdrawal
+from rayraft.client.started import Withdrawal, finish_withdrawals
 from rayraft.client.waiting import (
     MIN_REPLY_TIMEOUT_SECONDS,
     LazyCall,
@@ -538,6 +538,7 @@ def _deferred_callbacks() -> queue.SimpleQueue[tuple[float, Callable[[], None]]]
 
 def release_all_holdings(applies_to: Callable[[Handle], bool] = lambda coordinator: True) -> None:
     """Leave every wait queue and release every holding, for a process exit that the group cannot detect."""
+    finish_withdrawals()
     mailboxes = [mailbox for mailbox in [*_mailboxes()] if applies_to(mailbox.coordinator)]
 
     def release() -> None:

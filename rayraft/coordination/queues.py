@@ -5,13 +5,14 @@ from __future__ import annotations
 import contextlib
 import queue
 from collections.abc import Iterable, Sequence
+from functools import partial
 from math import inf
 from numbers import Integral
 from typing import Any, Final
 
 from rayraft.client.handle import Handle, supports, waits_for_archive
 from rayraft.client.interception import TICKET_SUFFIX, recorded
-from rayraft.client.started import Returnable, Withdrawal
+from rayraft.client.started import Returnable, Undo, Withdrawal
 from rayraft.client.waiting import WaitGenerator, sync_and_async, wait, wait_async
 from rayraft.coordination.mailbox import request
 from rayraft.coordination.payloads import seal_payload
@@ -312,10 +313,25 @@ class Queue(TaskSource[Job]):
     def _remove(self, jobs: Sequence[Job], finishing: WaitGenerator[object]) -> WaitGenerator[None]:
         """Acknowledge jobs only once they have arrived, so that they stay in the queue if the caller stops waiting."""
         try:
-            yield from self._acknowledge(jobs, finishing)
-        except Withdrawal:  # the acknowledgment cannot be recalled, so the caller must get the jobs
-            with contextlib.suppress(Withdrawal):
-                yield from self._acknowledge(jobs, self._finish_tickets([job.ticket for job in jobs]))
+            try:
+                yield from self._acknowledge(jobs, finishing)
+            except Withdrawal:  # the acknowledgment cannot be recalled, so the caller gets the jobs
+                with contextlib.suppress(Withdrawal):
+                    yield from self._acknowledge(jobs, self._finish_tickets([job.ticket for job in jobs]))
+        except BaseException:  # Ctrl-C
+            self._restore(jobs)
+            raise
+        if jobs[0]._grant is None:
+            yield Undo(partial(self._restore, jobs))
+
+    def _restore(self, jobs: Sequence[Job]) -> None:
+        """Put jobs that were removed for nobody back at the front. Those of a workflow stay with its run."""
+        self.give_back_brought()  # a prefetched job would overtake them
+        for job in reversed(jobs):
+            if job._grant is None and not job.was_lost:
+                job._mailbox.post_command("finish", job.ticket)  # it may have been interrupted
+                value = seal_payload("put", job.value)
+                job._mailbox.post_command("restore_job", self._place, job.id, value, job.attempt - 1)
 
     def _acknowledge(self, jobs: Sequence[Job], finishing: WaitGenerator[object]) -> WaitGenerator[None]:
         if waits_for_archive(self._coordinator):

@@ -207,6 +207,7 @@ class TaskSource(Primitive, Generic[TaskT]):
 
     def _request_task(self, limit: float | None) -> WaitGenerator[TaskT | None]:
         since = uptime()
+        worker = threading.get_ident()  # a ``.remote`` call continues on another thread
         arguments, make = self._take_command_arguments(limit != 0), partial(self._make_task, since)
         taken: TaskT | None = yield from request(
             self._coordinator,
@@ -218,6 +219,7 @@ class TaskSource(Primitive, Generic[TaskT]):
             on_unreadable=self._fail_unreadable,
         )
         if taken is not None:
+            taken._worker = worker
             yield from taken.catch_up(since)
         return taken
 

@@ -15,7 +15,7 @@ from typing import Any, TypeVar, overload
 from rayraft.client.process.interrupts import wait_for
 from rayraft.client.references import ray_references
 from rayraft.client.results import Packet, Result, unlogged
-from rayraft.client.started import on_interrupt_of
+from rayraft.client.started import StartedCall, on_interrupt_of
 from rayraft.errors import BadCall, BadConfiguration, CommandTimeout
 from rayraft.util.lazy import load_if_ray_is_imported
 from rayraft.util.parameters import NOT_NEGATIVE, Duration, normalize_arguments
@@ -76,7 +76,7 @@ def _get_all(given: list[Any], limit: float | None) -> list[Any]:
     remaining = iter(futures)
     try:
         values = [
-            _fetch(each, deadline) if _is_reference(each) else next(remaining).result()
+            _fetch(each, deadline) if _is_reference(each) else _unread_value(next(remaining))
             for each in given[: min(pending, default=None)]  # a timeout must not hide an error
         ]
     except Exception:
@@ -88,7 +88,15 @@ def _get_all(given: list[Any], limit: float | None) -> list[Any]:
         raise
     if limit is not None and pending:
         raise _timeout_error(len(pending), limit)
-    return values
+    return [each.result() if type(each) is StartedCall else each for each in values]
+
+
+def _unread_value(future: Any) -> Any:
+    """Wait for a value. That of a primitive stays unread, so that it can go back if another call fails."""
+    if type(future) is not StartedCall:
+        return future.result()
+    future._block()
+    return future
 
 
 @normalize_arguments

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import contextvars
+import gc
+import os
+import queue
 import sys
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -13,11 +15,12 @@ import pytest
 
 import rayraft
 from rayraft.client import started
-from rayraft.client.process import unawaited
+from rayraft.client.handle import client_of
+from rayraft.client.process.process_exit import ExitStage, run_exit_hooks
 from rayraft.coordination.tasks import TaskSource
+from rayraft.testing import Sandbox
 from tests.client.support import interrupted
 from tests.coordination.support import WAIT_TIMEOUT, Solo
-from tests.support import until
 
 
 async def cancel_task(call: Any, turns: int) -> Any:
@@ -147,26 +150,95 @@ def test_interrupted_wait_withdraws_its_requests(group: Solo, wait: str) -> None
     assert not busy.waiting()
 
 
-def test_task_that_ends_keeps_only_what_it_can_still_reach(group: Solo, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(unawaited, "is_recording", True)
+@pytest.mark.parametrize("is_granted", [False, True])
+@pytest.mark.parametrize("method", ["get", "get_many", "take", "take_many"])
+def test_dropped_request_leaves_its_jobs_in_the_queue(group: Solo, method: str, is_granted: bool) -> None:
+    jobs, values = rayraft.Queue(group.connect(), "jobs"), [("first", 1), "second", "third"]
+    call = getattr(jobs, method).remote(*((2,) if method.endswith("many") else ()))
+    if is_granted:
+        jobs.put_many(values, ids="abc")
+        rayraft.wait_ready([call])
+    del call
+    jobs.put_many(values, ids="abc")
+    taken = [(job.value, job.id, job.attempt) for job in jobs.take_many(9, block=False)]
+    assert taken == [*zip(values, "abc", [1, 1, 1], strict=True)]
+
+
+def test_polling_with_a_timeout_keeps_every_job_in_order(group: Solo) -> None:
+    jobs, received = rayraft.Queue(group.connect(), "jobs"), list[int]()
+    jobs.put_many(range(50))
+    for turn in range(40):
+        with contextlib.suppress(TimeoutError):
+            received.append(rayraft.get(jobs.get.remote(), timeout=turn * 1e-4))
+    assert received + jobs.get_many(50) == [*range(50)]
+
+
+def test_only_unread_and_unreachable_results_give_their_locks_back(group: Solo) -> None:
     coord = group.connect()
-    read, dropped, kept, dropped_later = (rayraft.Lock(coord, name) for name in "abcd")
-    jobs, work = rayraft.Queue(coord, "jobs"), unawaited.Work()
-
-    def task() -> list[Any]:
-        work.begin()
-        assert rayraft.get(read.acquire.remote())
-        rayraft.wait_ready([dropped.acquire.remote()])
-        _ = jobs.get.remote()
-        return [kept.acquire.remote(), dropped_later.acquire.remote()]
-
-    calls = contextvars.copy_context().run(task)
-    started.withdraw_abandoned_calls(work)
+    read, dropped, kept = (rayraft.Lock(coord, name) for name in "abc")
+    assert rayraft.get(read.acquire.remote())
+    calls: list[Any] = [kept.acquire.remote(), dropped.acquire.remote()]
     rayraft.wait_ready(calls, num_returns=2)
     calls.pop()
-    until(lambda: not dropped_later.locked())
-    assert not dropped.locked()
-    assert read.locked()
+    read.acquire.remote()
+    assert (read.locked(), read.waiting(), dropped.locked()) == (True, [], False)
     assert not calls[0].result().is_over
+
+
+@pytest.mark.parametrize("error", [TimeoutError, queue.Empty])
+def test_values_go_back_if_another_call_of_the_list_fails(group: Solo, error: type[Exception]) -> None:
+    coord = group.connect()
+    jobs, empty = rayraft.Queue(coord, "jobs"), rayraft.Queue(coord, "empty")
     jobs.put("job")
-    assert jobs.get(timeout=WAIT_TIMEOUT) == "job"
+    calls = [jobs.get.remote(), empty.get.remote(block=error is TimeoutError)]
+    rayraft.wait_ready(calls, num_returns=1 if error is TimeoutError else 2)
+    with contextlib.suppress(error):
+        rayraft.get(calls, timeout=0)
+    del calls
+    assert jobs.get(block=False) == "job"
+
+
+def test_result_may_be_collected_under_the_lock_of_the_client(group: Solo) -> None:
+    coord = group.connect()
+    jobs = rayraft.Queue(coord, "jobs")
+    jobs.put("job")
+    cycle: list[Any] = [jobs.get.remote()]
+    rayraft.wait_ready(cycle)
+    cycle.append(cycle)
+    with client_of(coord).lock:
+        del cycle
+        gc.collect()
+    assert jobs.get(block=False) == "job"
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_forked_child_does_not_withdraw_its_parents_request(group: Solo) -> None:
+    jobs = rayraft.Queue(group.connect(), "jobs")
+    jobs.put("job")
+    call = jobs.get.remote()
+    rayraft.wait_ready([call])
+    if not (child := os.fork()):
+        del call
+        os._exit(len(started._withdrawals()))
+    assert os.waitpid(child, 0)[1] == 0
+    assert (rayraft.get(call), jobs.qsize()) == ("job", 0)
+
+
+def test_exit_gives_back_a_job_that_nobody_has_read(group: Solo) -> None:
+    jobs = rayraft.Queue(group.connect(), "jobs")
+    jobs.put("job")
+    call = jobs.get.remote()
+    rayraft.wait_ready([call])
+    run_exit_hooks(last=ExitStage.RETURN_UNREAD)
+    assert jobs.qsize() == 1
+    with pytest.raises(rayraft.CommandTimeout, match="was withdrawn"):
+        rayraft.get(call)
+
+
+def test_dropped_request_leaves_its_change_in_the_watch() -> None:
+    with Sandbox() as sandbox:
+        kv = sandbox.start(rayraft.KeyValue)
+        kv.put_many({"a": (1,), "b": 2})
+        changes = rayraft.watch(kv)
+        rayraft.wait_ready([changes.next.remote()])
+        assert [changes.next(WAIT_TIMEOUT).value for _ in range(2)] == [(1,), 2]

@@ -24,6 +24,7 @@ _WORKER_LIBRARIES = "multiprocessing", "billiard"  # they end their workers with
 class ExitStage(IntEnum):
     """The work of an exiting process, in order. Commands are drained after each stage that sends some."""
 
+    RETURN_UNREAD = auto()
     RETURN_PREFETCHED = auto()
     DRAIN = auto()
     LOG_DROPPED_ERRORS = auto()

@@ -11,6 +11,7 @@ from rayraft.client.config import ClientConfig
 from rayraft.client.durability import ARCHIVE, QUORUM, archived_client
 from rayraft.client.process.owner import CallOwner
 from rayraft.client.reads import Reads
+from rayraft.client.started import finish_withdrawals
 from rayraft.errors import ClientClosed
 from rayraft.util.per_process import current_process
 
@@ -115,6 +116,7 @@ class ClientProvider:
 
     def close(self) -> None:
         """Reject further calls, and close the client unless it is shared."""
+        finish_withdrawals()
         held, self._client_and_keep_alive, self._closed = self._client_and_keep_alive, None, True
         mailboxes = [mailbox for mailbox in (self.mailbox, self.archived_mailbox) if mailbox is not None]
         self.mailbox = self.archived_mailbox = None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
+from functools import partial
 from typing import Any, NamedTuple
 
 from msgspec import msgpack
@@ -13,6 +14,7 @@ from rayraft.client.handle import Handle, provider_of, supports, timeout_of
 from rayraft.client.interception import ObjectCall, current_interceptor, intercepted
 from rayraft.client.other_python import decode_event
 from rayraft.client.requests.node_errors import copy_error
+from rayraft.client.started import Undo
 from rayraft.client.waiting import LazyCall, Timeouts, WaitableFuture, WaitGenerator, sync_and_async
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed, RayraftError
 from rayraft.machine.api.change_feed import POLL_FROM_CURRENT_POSITION, Poll, PollResponse
@@ -169,6 +171,7 @@ class Watch:
         while True:
             with self._lock():
                 if self._buffered_changes:
+                    earlier_position = self._delivered_position
                     change, data = self._buffered_changes.popleft()
                     self._delivered_position = change.position
                     break
@@ -178,9 +181,19 @@ class Watch:
                 with self._lock():
                     if future is self._response:  # no other thread has handled it
                         self._on_response(future.result())
-        if data is None:
-            return change
-        return change._replace(value=decode_event(data, self._client.other_python, f"the value of {change.key!r}"))
+        put_back = partial(self._put_back, (change, data), earlier_position)
+        if data is not None:
+            change = change._replace(
+                value=decode_event(data, self._client.other_python, f"the value of {change.key!r}")
+            )
+        if current_interceptor() is None:
+            yield Undo(put_back)
+        return change
+
+    def _put_back(self, buffered: tuple[Change, bytes | None], position: str) -> None:
+        with self._lock():
+            self._buffered_changes.appendleft(buffered)
+            self._delivered_position = position
 
     def _await_response(self, limits: Timeouts) -> WaitGenerator[WaitableFuture | None]:
         """Return the future of the current poll once it has a response, or None if changes are already buffered."""

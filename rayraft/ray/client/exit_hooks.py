@@ -25,7 +25,7 @@ from rayraft.client.handle import Handle, provider_of
 from rayraft.client.process import interrupts, unawaited
 from rayraft.client.process.process_exit import ExitStage, call_at_exit, run_with_timeout
 from rayraft.client.process.unawaited import Work
-from rayraft.client.started import withdraw_abandoned_calls
+from rayraft.client.started import finish_withdrawals
 from rayraft.client.waiting import run_in_thread
 from rayraft.coordination.mailbox import release_all_holdings, release_holdings_at_exit
 from rayraft.ray import private
@@ -168,7 +168,7 @@ def _at_task_end(task_id: object) -> None:
     work = _running_tasks.pop(task_id, None) or Work()
     work.is_running = False
     with contextlib.suppress(KeyboardInterrupt):  # the task was canceled but has already finished
-        withdraw_abandoned_calls(work)
+        finish_withdrawals()
         if private.is_actor_exiting():
             wait_for_pending_commands(TASK_END)
         elif not (began_with_hooks and private.is_asyncio_actor()):  # otherwise `_run_async_method` has waited
@@ -184,7 +184,7 @@ async def _run_async_method(method: Awaitable[Any]) -> Any:
         return await method
     finally:
         work.is_running = False
-        withdraw_abandoned_calls(work)
+        finish_withdrawals()
         await _wait_for_commands(work, TASK_END)
 
 
