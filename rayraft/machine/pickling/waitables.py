@@ -1,22 +1,15 @@
 """Pickle the events, conditions, semaphores and queues of a running program with what outlasts its threads and tasks.
 
-An event keeps its flag, a queue its items, and a semaphore its count. Nobody waits for the loaded object, and nobody is
-inside a ``with`` block on it.
+An event keeps its flag, and a queue its items. Nobody waits for the loaded object, and nobody holds it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import copyreg
-import gc
 import queue
-import sys
 import threading
-from collections import Counter, deque
-from collections.abc import Iterator
-from contextlib import suppress
-from itertools import pairwise
-from types import MethodType
+from collections import deque
 from typing import Any
 
 from rayraft.machine.pickling.fidelity.subclasses import PICKLING_HOOKS, overrides
@@ -25,74 +18,46 @@ _OF_TASKS = asyncio.Lock, asyncio.Event, asyncio.Condition, asyncio.Semaphore, a
 _OF_THREADS = threading.Event, threading.Condition, queue.Queue
 _WAITER_LISTS = "_waiters", "_getters", "_putters"
 _QUEUE_LOCKS = "mutex", "not_empty", "not_full", "all_tasks_done"
+_PERMIT_COUNTS = "_value", "_bound_value"
+_MADE_BY_CALL = "_rayraft_made_by_call"  # a stored attribute of a semaphore that does not come from `__init__`
 
 
 def is_waitable(kind: type) -> bool:
     return issubclass(kind, _OF_TASKS + _OF_THREADS) and not overrides(kind, *PICKLING_HOOKS)
 
 
-class WaitableReducer:
-    """Reduces the waitable objects of one pickle."""
-
-    def __init__(self) -> None:
-        self._borrowed: Counter[int] | None = None  # see `_count_with_blocks`
-
-    def reduce(self, obj: Any) -> tuple[Any, ...]:
-        state: dict[str, Any] = {name: deque() if name in _WAITER_LISTS else each for name, each in vars(obj).items()}
-        state.pop("_loop", None)
-        if isinstance(obj, asyncio.Lock):
-            state["_locked"] = False
-        elif isinstance(obj, asyncio.Semaphore):
-            state["_value"] += self._borrowed_permits(obj)
-        elif isinstance(obj, asyncio.Queue):  # nobody would call ``task_done`` for the items that are taken
-            state["_unfinished_tasks"] = min(state["_unfinished_tasks"], obj.qsize())
-            state["_finished"] = asyncio.Event()
-            if not state["_unfinished_tasks"]:
-                state["_finished"].set()
-        elif isinstance(obj, queue.Queue):
-            state["unfinished_tasks"] = min(obj.unfinished_tasks, obj._qsize())
-        return copyreg.__newobj__, (type(obj),), state  # type: ignore[attr-defined]
-
-    def _borrowed_permits(self, semaphore: asyncio.Semaphore) -> int:
-        if self._borrowed is None:
-            self._borrowed = _count_with_blocks()
-        granted = [each for each in semaphore._waiters or () if each.done() and not each.cancelled()]
-        return self._borrowed[id(semaphore)] + len(granted)
+def reduce_waitable(obj: Any, **changes: Any) -> tuple[Any, ...]:
+    state: dict[str, Any] = {name: deque() if name in _WAITER_LISTS else each for name, each in vars(obj).items()}
+    state.pop("_loop", None)
+    if isinstance(obj, asyncio.Lock):
+        state["_locked"] = False
+    elif isinstance(obj, asyncio.Queue):  # nobody would call ``task_done`` for the items that are taken
+        state["_unfinished_tasks"] = min(state["_unfinished_tasks"], obj.qsize())
+        state["_finished"] = asyncio.Event()
+        if not state["_unfinished_tasks"]:
+            state["_finished"].set()
+    elif isinstance(obj, queue.Queue):
+        state["unfinished_tasks"] = min(obj.unfinished_tasks, obj._qsize())
+    return copyreg.__newobj__, (type(obj),), state | changes  # type: ignore[attr-defined]
 
 
-def _count_with_blocks() -> Counter[int]:
-    """Count the ``async with`` blocks that suspended tasks are in, by the ID of the semaphore.
+def reduce_semaphore(semaphore: Any, initial_permits: int | None) -> tuple[Any, ...] | None:
+    """Save a semaphore with all its permits, or return None if their number is unknown.
 
-    A coroutine holds the ``__aexit__`` of each block on its stack, from before it has entered the block.
+    ``initial_permits`` is what it had when the actor started, or None if a call has made it.
     """
-    blocks: Counter[int] = Counter()
-    for coroutine in _coroutines():
-        # In Python 3.10, the stack belongs to the coroutine's frame.
-        stack_owner = coroutine if sys.version_info >= (3, 11) else getattr(coroutine, "cr_frame", None)
-        for held, following in pairwise([*gc.get_referents(stack_owner), None]):
-            if type(held) is MethodType and held.__func__ is asyncio.Semaphore.__aexit__:
-                blocks[id(held.__self__)] += 1
-            elif held is asyncio.Semaphore.__aexit__:  # Python 3.14 does not bind it
-                blocks[id(following)] += 1
-        if getattr(coroutine, "cr_code", None) is asyncio.Semaphore.__aenter__.__code__:
-            blocks[id(coroutine.cr_frame.f_locals["self"])] -= 1
-    return +blocks
-
-
-def _coroutines() -> Iterator[Any]:
-    # The public function sees only one loop, and needs to be told which in a thread that saves in the background.
-    tasks = {*getattr(asyncio.tasks, "_all_tasks", ()), *getattr(asyncio.tasks, "_scheduled_tasks", ())}
-    with suppress(RuntimeError):
-        tasks |= asyncio.all_tasks()
-    for task in tasks:
-        awaited = task.get_coro()
-        while awaited is not None:
-            yield awaited
-            awaited = getattr(awaited, "cr_await", None)
+    permits = getattr(semaphore, "_bound_value", initial_permits)
+    if permits is None:
+        return None
+    mark = {_MADE_BY_CALL: True} if initial_permits is None else {}
+    return reduce_waitable(semaphore, _value=permits, **mark)
 
 
 def take_over_waiters(replaced: Any, loaded: Any) -> None:
-    """Make two waitable objects one, for the threads and tasks that got ``replaced`` before ``loaded`` was there."""
+    """Make two waitable objects one, for the threads and tasks that got ``replaced`` before ``loaded`` was there.
+
+    A semaphore keeps the permits of ``replaced``, unless a call has put ``loaded`` in its place.
+    """
     if type(replaced) is not type(loaded) or not is_waitable(type(loaded)):
         return
     if isinstance(loaded, queue.Queue):
@@ -109,5 +74,6 @@ def take_over_waiters(replaced: Any, loaded: Any) -> None:
     elif isinstance(loaded, threading.Condition):  # it has no content
         loaded.__dict__ = vars(replaced)
     else:
-        vars(loaded).update({name: value for name, value in vars(replaced).items() if name in _WAITER_LISTS})
+        kept = _WAITER_LISTS if hasattr(loaded, _MADE_BY_CALL) else _WAITER_LISTS + _PERMIT_COUNTS
+        vars(loaded).update({name: value for name, value in vars(replaced).items() if name in kept})
         replaced.__dict__ = vars(loaded)

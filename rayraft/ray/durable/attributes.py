@@ -11,9 +11,16 @@ from types import MemberDescriptorType
 from typing import Any
 
 from rayraft.errors import BadCall, BadConfiguration
-from rayraft.machine.pickling.waitables import take_over_waiters
+from rayraft.machine.pickling.waitables import is_waitable, take_over_waiters
 from rayraft.ray.durable import stale_references
-from rayraft.ray.durable.constants import ClassAttributes, is_borrowed_handle, is_immutable, is_lock, is_same
+from rayraft.ray.durable.constants import (
+    ClassAttributes,
+    is_borrowed_handle,
+    is_immutable,
+    is_lock,
+    is_same,
+    is_semaphore,
+)
 from rayraft.ray.durable.declaration import CLASS_PREFIX, DELETED, DROPPED_PREFIX, RESTORED_HOOK, Declaration
 from rayraft.ray.durable.instance import Instance
 from rayraft.ray.durable.values import Codec
@@ -62,6 +69,8 @@ class SavedAttributes:
         )
 
     def _is_constant(self, value: Any) -> bool:
+        if is_semaphore(value):  # one of asyncio is saved if possible, because other attributes may share it
+            return not (self._declaration.saves_all and is_waitable(type(value)))
         if self._declaration.saves_all:  # a stored copy of these would be of no use, or outdated
             return is_lock(value) or is_borrowed_handle(value)
         return is_lock(value) or is_immutable(value, self._actor)

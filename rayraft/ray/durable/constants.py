@@ -47,6 +47,11 @@ def is_lock(value: Any) -> bool:
     return is_lock_class(type(value)) or isinstance(value, (threading.Condition, asyncio.Condition, OwnedLock))
 
 
+def is_semaphore(value: Any) -> bool:
+    """A subclass does not count, because it may hold data."""
+    return type(value) in (asyncio.Semaphore, asyncio.BoundedSemaphore, threading.Semaphore, threading.BoundedSemaphore)
+
+
 def is_borrowed_handle(value: Any) -> bool:
     """Return whether this is a handle to something that the actor has not created, and that ``__init__`` finds anew."""
     if isinstance(value, ray.actor.ActorHandle):

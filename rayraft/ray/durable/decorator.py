@@ -48,12 +48,12 @@ def durable(
 
     Args:
         attributes: The names of the attributes or properties to save. Without names, all attributes are saved. With
-            names, the actor is refused unless each other attribute is transient, a lock, or an immutable value that no
-            call rebinds.
+            names, the actor is refused unless each other attribute is transient, a lock, or a semaphore or immutable
+            value that no call rebinds.
         store: Required. The name of a running `KeyValue` or `DiskKeyValue`. Many actors can share one.
         key: What identifies this actor's state: a string, or a function of ``self`` that is called after ``__init__``.
             Defaults to the actor's namespace and name.
-        lock: The name of an attribute with a `threading` lock, which is held while the state is pickled.
+        lock: The name of an attribute with a `threading` lock, which is held while the state is pickled or loaded.
         transient: The names of attributes that are not saved, such as connections and caches.
         save_every: Save in the background at this interval, in seconds, instead of at the end of each call. A crash
             then loses the changes since the last save. A clean exit saves at once.

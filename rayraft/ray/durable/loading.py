@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import msgspec
@@ -12,6 +12,7 @@ import msgspec
 from rayraft.errors import BadConfiguration, Unreadable
 from rayraft.ray.durable import early_threads, hosting, origin
 from rayraft.ray.durable.attributes import SavedAttributes
+from rayraft.ray.durable.constants import is_semaphore
 from rayraft.ray.durable.declaration import DECLARATION_ATTRIBUTE, RESTORED_HOOK, Declaration
 from rayraft.ray.durable.early_threads import EarlyThreads
 from rayraft.ray.durable.keeper import Keeper
@@ -19,6 +20,7 @@ from rayraft.ray.durable.outcomes import OutcomeLog
 from rayraft.ray.durable.saver import Saver
 from rayraft.ray.durable.script_classes import ScriptClasses
 from rayraft.ray.durable.store import ActorStore, Stored
+from rayraft.ray.durable.user_lock import UserLock
 from rayraft.ray.durable.values import Codec
 
 log = logging.getLogger("rayraft")
@@ -59,7 +61,8 @@ class _Start:
         self._codec = Codec(actor, script_classes)
 
     def run(self) -> None:
-        with self._user_lock():  # so that no thread changes a value that is about to be replaced
+        # Hold the lock so that no thread changes a value that is about to be replaced.
+        with UserLock(self._actor, self._declaration.lock).held():
             self._attributes = SavedAttributes(self._actor, self._declaration, self._codec)
             self._threads.check_arguments(self._attributes.current_values())
             # Only a thread can change the initial values. Without one, a restart need not hash them.
@@ -71,11 +74,10 @@ class _Start:
         with self._released_on_failure(store):
             self._take_over(store, stored, saver)
 
-    def _user_lock(self) -> AbstractContextManager[Any]:
-        return nullcontext() if self._declaration.lock is None else getattr(self._actor, self._declaration.lock)
-
     def _digests(self) -> origin.Digests:
-        return origin.digests_of(self._attributes.current_values(), self._actor)
+        """Leave out the semaphores, whose permits the stored state does not replace."""
+        values = {name: value for name, value in self._attributes.current_values().items() if not is_semaphore(value)}
+        return origin.digests_of(values, self._actor)
 
     @contextmanager
     def _released_on_failure(self, store: ActorStore) -> Iterator[None]:
@@ -157,6 +159,7 @@ class _Start:
             self._attributes.finish_restoring()
         keepers[id(actor)] = keeper
         keeper.save()  # `__init__` may have chosen random values, which callers are about to see
+        self._codec.finish_starting()
         if stored.state is not None:
             self._report(store)
 

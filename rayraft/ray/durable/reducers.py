@@ -5,11 +5,13 @@ That is references to the actor itself, Ray's objects, and objects that calls wa
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from collections.abc import Callable
 from functools import cached_property, partial
 from types import FunctionType, MethodType
 from typing import Any, BinaryIO
+from weakref import WeakKeyDictionary
 
 import ray
 from ray.actor import ActorHandle
@@ -24,7 +26,7 @@ from rayraft.machine.pickling.fidelity.survey import is_subclass
 from rayraft.machine.pickling.locks import is_lock_class, reduce_lock, replacement_for
 from rayraft.machine.pickling.out_of_band import reduce_storage_in_place, with_deferred_copy
 from rayraft.machine.pickling.recursion import dump_faithfully
-from rayraft.machine.pickling.waitables import WaitableReducer, is_waitable
+from rayraft.machine.pickling.waitables import is_waitable, reduce_semaphore, reduce_waitable
 from rayraft.ray import private
 from rayraft.ray.durable.script_classes import ScriptClasses
 
@@ -43,6 +45,8 @@ class Rules:
         self.actor = actor
         self.script_classes = script_classes
         self.lasting_actors: set[Any] = set()  # the IDs of those that outlive this process
+        self.is_starting = True  # no call has run, so no permit of a semaphore is taken
+        self.initial_permits: WeakKeyDictionary[asyncio.Semaphore, int] = WeakKeyDictionary()
         self.importable: dict[int, Any] = {}  # classes and functions, by ID; finding that out is slow
         self._chosen: dict[int, tuple[type, Rule | None]] = {}  # by ID, because a class can be unhashable
 
@@ -63,8 +67,10 @@ class Rules:
             return lambda dump, _: dump.reduce_reference
         if issubclass(kind, ActorHandle):
             return lambda dump, _: dump.reduce_handle
+        if is_waitable(kind) and issubclass(kind, asyncio.Semaphore):
+            return lambda dump, _: dump.reduce_semaphore
         if is_waitable(kind):
-            return lambda dump, _: dump.waitables.reduce
+            return lambda dump, _: reduce_waitable
         if is_lock_class(kind):  # other calls may hold it, and they end with the process
             return lambda dump, _: reduce_lock
         if replacement_for(kind) and not overrides(kind, *PICKLING_HOOKS):
@@ -91,10 +97,6 @@ class Dump:
         self.reduce_reference = reduce_reference
         self.kinds: dict[int, type] = {}  # of the objects that are not built-in data, by ID
         self.culprit: Any = None  # the object whose reducer has raised
-
-    @cached_property
-    def waitables(self) -> WaitableReducer:
-        return WaitableReducer()
 
     @cached_property
     def _cloudpickle_code(self) -> Reduce:
@@ -152,6 +154,20 @@ class Dump:
                 if is_it and next(each for each in cls.__mro__ if name in vars(each)) is base:
                     return load_method, (owner, name)
         return bind, (method.__func__, owner)
+
+    def reduce_semaphore(self, semaphore: asyncio.Semaphore) -> Any:
+        if not self._is_state:
+            return reduce_waitable(semaphore)
+        if self._rules.is_starting:
+            self._rules.initial_permits[semaphore] = semaphore._value
+        reduced = reduce_semaphore(semaphore, self._rules.initial_permits.get(semaphore))
+        if reduced is None:
+            raise Refused(
+                "a call has created it, and it does not record how many permits it had, so a restart would lose those "
+                "that are taken. Use asyncio.BoundedSemaphore, create it in __init__, or list the attribute in "
+                "transient="
+            )
+        return reduced
 
     def reduce_handle(self, handle: Any) -> Any:
         actor_id = private.actor_id(handle)

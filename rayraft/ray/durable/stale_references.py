@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import gc
-from collections import deque
-from collections.abc import Iterator, Mapping
-from types import FunctionType, ModuleType
+from collections.abc import Mapping
 from typing import Any
 
 from rayraft.errors import BadConfiguration
 from rayraft.ray.durable.constants import is_immutable, is_lock
 from rayraft.ray.durable.declaration import RESTORED_HOOK
 from rayraft.ray.durable.origin import digests_of
-
-MAX_OBJECTS = 100_000  # for each attribute, nearest first
+from rayraft.ray.durable.reachable import reachable
 
 
 def values_to_keep(
@@ -47,7 +43,7 @@ def values_to_keep(
 
 
 def _holders(attributes: Mapping[str, Any], actor: Any) -> dict[int, str]:
-    return {id(each): name for name, value in attributes.items() for each in _reachable(value, actor)}
+    return {id(each): name for name, value in attributes.items() for each in reachable(value, actor)}
 
 
 def _holder_of(value: Any, holders: Mapping[int, str], actor: Any) -> str | None:
@@ -55,21 +51,5 @@ def _holder_of(value: Any, holders: Mapping[int, str], actor: Any) -> str | None
 
     Its other parts may be settings that two attributes merely share.
     """
-    arrays = [each for each in _reachable(value, actor) if hasattr(type(each), "__dlpack__")]
+    arrays = [each for each in reachable(value, actor) if hasattr(type(each), "__dlpack__")]
     return next((holders[id(part)] for part in (value, *arrays) if id(part) in holders), None)
-
-
-def _reachable(root: Any, actor: Any) -> Iterator[Any]:
-    """Yield what an object holds, but nothing that it finds through the actor, a class or a module."""
-    seen = {id(root)}
-    waiting = deque([root])
-    while waiting:
-        value = waiting.popleft()
-        if value is actor or isinstance(value, (type, ModuleType)):
-            continue
-        yield value
-        parts = (value.__closure__ or ()) if type(value) is FunctionType else gc.get_referents(value)
-        for part in parts[: MAX_OBJECTS - len(seen)]:
-            if id(part) not in seen:
-                seen.add(id(part))
-                waiting.append(part)

@@ -72,6 +72,10 @@ class Codec:
         self._trials = Trials()
         self._was_small_and_plain = False
 
+    def finish_starting(self) -> None:
+        """Call this after the first save, which has seen each semaphore with all its permits."""
+        self._rules.is_starting = False
+
     # --- results ------------------------------------------------------------------------------------------------------
 
     def dumps(self, value: Any) -> bytes:
@@ -184,7 +188,7 @@ class Codec:
                 raise self._refusal(self._explain_failed_load(findings.values, error)) from error
             self._trials.record_success(findings.kinds)
         if lost and copy is not None:  # a ``__setstate__`` may have made up for it
-            _, losses_of_copy = self._dump_aside(copy)
+            _, losses_of_copy = _split(Dump(self._rules, reduce_without_value, is_state=False), copy)
             lost = not_rebuilt(lost, _by_attribute(losses_of_copy, copy))
         if lost:
             attribute, loss = min(lost)

@@ -251,18 +251,21 @@ def test_what_tasks_wait_for_keeps_its_lasting_content():
         event, done, lock, condition = asyncio.Event(), asyncio.Event(), asyncio.Lock(), asyncio.Condition()
         permits, jobs = asyncio.Semaphore(3), asyncio.Queue(2)
         done.set()
-        await permits.acquire()  # for a caller, which releases it in a later call
+        codec = codec_for()
+        save(codec, permits=permits)
+        codec.finish_starting()
+        await permits.acquire()
         jobs.put_nowait("taken")
         jobs.get_nowait()
         work = [event.wait(), *map(jobs.put, "abc"), *map(hold, [lock, condition, permits] * 3)]
         tasks = [*map(asyncio.create_task, work)]
         await asyncio.sleep(0)
-        stored = save(codec_for(), all=[event, done, lock, condition, permits, jobs])
+        stored = save(codec, all=[event, done, lock, condition, permits, jobs])
         assert not tasks[0].done()
         return stored
 
     async def use_again(event, done, lock, condition, permits, jobs):
-        assert (event.is_set(), done.is_set(), lock.locked(), permits._value) == (False, True, False, 2)
+        assert (event.is_set(), done.is_set(), lock.locked(), permits._value) == (False, True, False, 3)
         async with condition:
             condition.notify_all()
         for expected in "ab":
