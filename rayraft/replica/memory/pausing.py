@@ -74,6 +74,7 @@ class ApplyPause:
         self._raft = raft
         self.readers: list[StateReaderThread | UserCall] = []
         self.query: UserCall | None = None  # the query that is running beside the event loop; set by `QueryRunner`
+        self.is_query_limited = True  # whether `MAX_QUERY_PAUSE_SECONDS` applies to it
         self.last_applicable_index = UNBOUNDED_INDEX  # the last index that may be applied
         self.pause_count = 0  # number of pauses so far for snapshots, digests and backups
 
@@ -101,7 +102,7 @@ class ApplyPause:
 
         Raise QueryAborted if a query does not end. The process must then exit.
         """
-        if self.query is not None:
+        if self.query is not None and self.is_query_limited:
             self.query.join(MAX_QUERY_PAUSE_SECONDS)
             if not self.query.has_ended():
                 raise endless_query_error()

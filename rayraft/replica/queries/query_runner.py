@@ -22,6 +22,7 @@ from rayraft.errors import QueryAborted
 from rayraft.machine.calls import Raised, decode_call_view, decode_msgpack_call, encode_results
 from rayraft.machine.pickling.random_generators import reseed_global_generators
 from rayraft.machine.protocol import StateMachine
+from rayraft.machine.sharding.attributes.commands import RESHARD_QUERIES
 from rayraft.machine.sharding.shard import BROADCAST_CALL, Elsewhere
 from rayraft.machine.user_code import UserCall, is_user_code_running
 from rayraft.machine.wire.chunks import (
@@ -375,6 +376,8 @@ class QueryRunner:
     ) -> None:
         self._running = RunningQuery(job, call, self._clock.read(), is_on_node_thread)
         self._apply_pause.query = self._machine.queries.slow_query = call
+        # A reshard's work grows with the state, and nobody can split it. After a restart it would only begin again.
+        self._apply_pause.is_query_limited = not job.method_names <= RESHARD_QUERIES
         known = methods.intersection(self._machine.description.methods)
         self._stalls.begin(known, 0.0 if is_on_node_thread else self._standby.time_limit)
 
@@ -391,7 +394,7 @@ class QueryRunner:
             return
         self._stalls.advance()
         seconds = now - running.started_at
-        if seconds < MAX_QUERY_PAUSE_SECONDS:
+        if seconds < MAX_QUERY_PAUSE_SECONDS or not self._apply_pause.is_query_limited:
             return
         if job.reply is None and self._can_fork(job, runs_queries=True):  # the client's retry will run in a child
             if not self._raft.is_leader and seconds < MAX_FOLLOWER_STALL_SECONDS:

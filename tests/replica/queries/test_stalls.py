@@ -12,6 +12,7 @@ import pytest
 
 import rayraft
 from rayraft.machine.calls import encode_call
+from rayraft.machine.sharding.moves.commands import READ_PAGE
 from rayraft.machine.user_code import UserCall
 from rayraft.machine.wire.chunks import decode_reply_chunk, encode_chunk_request, with_chunked_reply_flags
 from rayraft.machine.wire.requests import Consistency, Status, encode_queries, pack_calls
@@ -78,7 +79,7 @@ class Stalled:
         vars(self.node.query_runner)["_can_fork"] = lambda job, **_: can_fork
         self.tickets: list[bytes] = []
 
-    def run(self, meanwhile: Callable[[], None]) -> None:
+    def run(self, meanwhile: Callable[[], None], method: str = "quote") -> None:
         """Send the query, and let it finish after ``meanwhile`` has run on the standby thread."""
         outcome: Future[None] = Future()
 
@@ -93,7 +94,7 @@ class Stalled:
 
         runner = self.node.query_runner
         runner.run_event_loop, runner._standby.time_limit = run_event_loop, 0.01
-        queries = encode_queries(pack_calls([encode_call("quote", ("far",), {})]), Consistency.STALE, WAIT_TIMEOUT)
+        queries = encode_queries(pack_calls([encode_call(method, ("far",), {})]), Consistency.STALE, WAIT_TIMEOUT)
         self.node.query(with_chunked_reply_flags(queries), self.tickets.append)
         runner.run_event_loop = None
         assert TABLE == {"near": 1, "far": 7}
@@ -223,6 +224,17 @@ def test_an_endless_query_that_cannot_be_forked_is_not_retried() -> None:
             result_of(answers)
 
     stalled.run(meanwhile)
+
+
+@pytest.mark.parametrize("can_fork", [False, True])
+def test_query_of_a_reshard_has_no_time_limit(can_fork: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(query_runner, "MAX_QUERY_PAUSE_SECONDS", 0.5)
+    monkeypatch.setattr(query_runner, "MAX_FOLLOWER_STALL_SECONDS", 1.0)
+    stalled = Stalled(can_fork=can_fork)
+    machine: Any = stalled.node.machine.queries
+    machine._queries[READ_PAGE] = zone_of
+    stalled.run(lambda: stalled.keep_fetching(4.0), READ_PAGE)
+    assert result_of(stalled.fetch()) == 7
 
 
 def test_waiting_for_an_endless_query_to_finish_raises_query_aborted(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -22,7 +22,7 @@ from rayraft.machine.sharding.attributes.drafts import Draft, advice, draft_for
 from rayraft.machine.sharding.attributes.initial import class_values
 from rayraft.machine.sharding.attributes.inspection import ShardInspector, naming_errors
 from rayraft.machine.sharding.by_key import declared_attributes
-from rayraft.machine.sharding.moves.commands import Mover
+from rayraft.machine.sharding.moves.commands import READ_PAGE, Mover
 from rayraft.machine.sharding.moves.state import MOVED, RECEIVED, SENDING
 
 # Queries.
@@ -30,6 +30,7 @@ SURVEY_ATTRIBUTES: Final = "__rayraft_survey_attributes__"
 READ_SEED: Final = "__rayraft_read_seed__"
 READ_ATTRIBUTES: Final = "__rayraft_read_attributes__"
 SEARCH_FOR_SHARING: Final = "__rayraft_search_for_sharing__"
+RESHARD_QUERIES: Final = {SURVEY_ATTRIBUTES, READ_SEED, READ_ATTRIBUTES, SEARCH_FOR_SHARING, READ_PAGE}
 # Commands. Logs contain these names.
 SEED_SHARD: Final = "__rayraft_seed_shard__"
 VACATE_SHARD: Final = "__rayraft_vacate_shard__"
