@@ -55,9 +55,9 @@ def backup(
 ) -> None:
     """Back up a running group to a file or to object storage.
 
-    The group keeps serving. The backup contains every command acknowledged before it started. An existing file is
-    replaced only once the new one is complete. Prints the same summary as `rayraft backup-info`. A sharded object is
-    backed up to a directory or prefix with one file per shard.
+    The group keeps serving. The backup contains every command acknowledged before it started. An existing backup is
+    replaced only once the new one is complete, and any other file is refused. Prints the same summary as
+    `rayraft backup-info`. A sharded object is backed up to a directory or prefix with one file per shard.
     """
     target = url_or_path(file)
     with ray_session(address, local=False):
@@ -160,7 +160,7 @@ def restore(
     the module search path. The group keeps running in the Ray cluster after this command exits.
 
     Restoring an archive does not affect the archive or the group that writes to it. `rayraft archive info` shows which
-    times can be restored.
+    times can be restored. Workflow runs and schedules are paused until `rayraft flows resume`.
     """
     restore_at = None if at is None else parse_restore_time(at)
     new_archive = _new_archive(archive, retention_days)

@@ -21,13 +21,14 @@ from typing import Any, BinaryIO
 
 import msgspec
 
-from rayraft.errors import DamagedBackup, DamagedSnapshot
+from rayraft.errors import BadConfiguration, DamagedBackup, DamagedSnapshot
 from rayraft.raft.types import SnapshotMeta
 from rayraft.storage.files import private_opener, sync_directory, sync_file
 from rayraft.storage.snapshot.file_format import verify_snapshot
 from rayraft.storage.space import translate_disk_errors
 
-_MAGIC = b"rayraft backup\x01\n"  # the second-to-last byte is the format version
+SIGNATURE = b"rayraft backup"
+_MAGIC = SIGNATURE + b"\x01\n"  # the second-to-last byte is the format version
 _WRITE_ERROR_CONTEXT = "writing the backup"
 _FILE_PREFIX_STRUCT = struct.Struct(f">{len(_MAGIC)}sII")  # magic, header length, CRC-32 of the header
 _MAX_HEADER_BYTES = 256 << 20  # a longer header is damaged; it holds the class and its constructor arguments
@@ -68,6 +69,8 @@ class BackupWriter:
         # Use a random name: in a container, an earlier backup that was killed may have had the same PID.
         self._temporary_path = path.with_name(f"{path.name}.{secrets.token_hex(4)}.tmp")
         with translate_disk_errors(path, _WRITE_ERROR_CONTEXT):
+            with contextlib.suppress(FileNotFoundError), open(path, "rb") as existing:
+                check_replaceable(path, existing.read(len(SIGNATURE)))
             self._file = open(self._temporary_path, "xb", opener=private_opener)  # noqa: SIM115
 
     def __enter__(self) -> BackupWriter:
@@ -94,6 +97,12 @@ class BackupWriter:
             os.replace(self._temporary_path, self._path)
             sync_directory(self._path.parent)
         return header
+
+
+def check_replaceable(target: str | Path, first_bytes: bytes) -> None:
+    """Raise BadConfiguration unless a file that starts with these bytes is empty, or a backup of any format."""
+    if not SIGNATURE.startswith(first_bytes):
+        raise BadConfiguration(f"{target} is not a rayraft backup, so it was not replaced. Choose another name")
 
 
 def verify_backup(path: Path) -> BackupHeader:

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rayraft.errors import DamagedBackup, DiskFailed
+from rayraft.errors import BadConfiguration, DamagedBackup, DiskFailed
 from rayraft.storage import backup as backup_module
 from rayraft.storage.backup import BackupHeader, BackupWriter, open_backup, verify_backup
 from rayraft.storage.snapshot.file_format import HEADER_BYTES, write_snapshot
@@ -105,6 +105,18 @@ def test_snapshot_whose_index_differs_from_the_header_is_rejected(tmp_path: Path
         with pytest.raises(DamagedBackup, match="71"):
             writer.commit()
     assert list(tmp_path.iterdir()) == []
+
+
+def test_backup_replaces_only_a_backup_or_an_empty_file(tmp_path: Path) -> None:
+    path = tmp_path / "file"
+    path.write_text("notes")
+    with pytest.raises(BadConfiguration, match="is not a rayraft backup"):
+        write(path)
+    assert [entry.read_text() for entry in tmp_path.iterdir()] == ["notes"]
+    path.write_text("")
+    write(path)
+    write(path, header(index=71))
+    assert verify_backup(path).index == 71
 
 
 def test_failed_backup_leaves_the_existing_backup_file_unchanged(tmp_path: Path) -> None:

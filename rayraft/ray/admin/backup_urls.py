@@ -19,6 +19,7 @@ from rayraft.archive.retrying import RetryingBucket
 from rayraft.archive.urls import is_bucket_root, open_parent
 from rayraft.errors import ArchiveUnavailable, BadConfiguration, DamagedBackup, RayraftError
 from rayraft.ray.discovery.names import SHARD_DIRECTORY_PREFIX
+from rayraft.storage.backup import SIGNATURE, check_replaceable
 from rayraft.storage.files import private_opener
 from rayraft.storage.space import translate_disk_errors
 
@@ -32,6 +33,7 @@ def uploading_file(url: str) -> Iterator[Path]:
     bucket, name = open_parent(url)
     if _list_matching(CloudBucket(url), SHARD_BACKUP_NAME):  # also detects an unusable store before a long backup
         raise BadConfiguration(f"{url} contains the backup of a sharded object: pass another URL")
+    check_replaceable(url, RetryingBucket(bucket).read(name, len(SIGNATURE)) or b"")
     with _staging_directory() as directory:
         yield directory / name
         bucket.upload(name, directory / name)
