@@ -232,6 +232,10 @@ def _entries_of(chain: Chain, point: RestorePoint) -> Iterator[list[Entry]]:
 
 
 def closing_entry(point: RestorePoint, attachment: Attachment | None) -> Entry:
+    return closing_entry_after(point.last_index, point.last_term, attachment)
+
+
+def closing_entry_after(index: int, term: int, attachment: Attachment | None = None) -> Entry:
     """Return the entry that ends a restored log. It expires the old group's sessions and replaces its attachment.
 
     Without an attachment the new group is a copy beside the old one, so the entry also pauses its workflow runs.
@@ -239,7 +243,7 @@ def closing_entry(point: RestorePoint, attachment: Attachment | None) -> Entry:
     pause = [encode_timer_request([encode_call(PAUSE_RUNS, (), {})])] if attachment is None else []
     batch = CommandBatch(0, [encode_control(Attach(attachment, restored=True), 1), *pause])
     data = encode_batch(astuple(batch)[:-1])  # without ``reload_triggers``, so that every release builds the same entry
-    return Entry(point.last_index + 1, max(1, point.last_term), EntryKind.COMMAND, data)
+    return Entry(index + 1, max(1, term), EntryKind.COMMAND, data)
 
 
 def restore_to_disk(

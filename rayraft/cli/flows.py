@@ -215,7 +215,7 @@ def resume(
 ) -> None:
     """Resume paused runs and schedules.
 
-    `rayraft restore` pauses those that it copies from an archive. They repeat whatever the original has done since.
+    `rayraft restore` pauses those that it copies. They repeat whatever the original has done since.
     Those whose runtime environment is lost move to the environment of this command.
     """
     with connected_coordinator(name, address, token_file, ca_file) as handle:

@@ -1,7 +1,7 @@
 """Pause the workflow runs that a copy of a `Coordinator` inherits, because the original executes them too.
 
-The copy runs the class that its archive has stored, which may be of any release. So these internal commands use only
-the members that every version has. Logs contain them, so their effect must not change.
+The copy runs the class that its backup or archive has stored, which may be of any release. So these internal commands
+use only the members that every version has. Logs contain them, so their effect must not change.
 
 A paused run is suspended without a deadline and ignores messages. Its list of steps in flight holds `PAUSED`, followed
 by the wall-clock time at which it was due, if any.
@@ -19,7 +19,8 @@ from rayraft.machine.code.classes import not_loadable_error
 PAUSE_RUNS: Final = "__rayraft_pause_runs__"
 RESUME_RUNS: Final = "__rayraft_resume_runs__"
 COUNT_PAUSED_RUNS: Final = "__rayraft_paused_runs__"  # a query
-PAUSED: Final = "paused: inherited from the archive of another group, which may execute it too"
+PAUSED: Final = "paused: inherited from the archive of another group, which may execute it too"  # stored in states
+_REASON: Final = "restored from a backup or an archive, so it may repeat what the original has done since"
 _RUNS: Final = "flow/runs"
 _FOREVER: Final = 9e8  # seconds
 
@@ -34,7 +35,7 @@ def describe_pause(status: Mapping[str, Any]) -> dict[str, Any]:
         return dict(status)
     # Canceling a paused run ends the pause, but leaves the mark until a worker has released the run.
     is_paused = status["state"] == "resting" or (status.get("cleaning_up") and not status["process"])
-    return {**status, "doing": []} | ({"paused": PAUSED.removeprefix("paused: ")} if is_paused else {})
+    return {**status, "doing": []} | ({"paused": _REASON} if is_paused else {})
 
 
 def is_coordinator(cls: type) -> bool:

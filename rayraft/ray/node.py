@@ -9,7 +9,7 @@ import ray
 
 from rayraft.machine.code.fingerprint import Code
 from rayraft.machine.code.migration import NewAttributes, UnpicklableAttributes
-from rayraft.raft.types import NodeId, SnapshotMeta
+from rayraft.raft.types import Entry, NodeId, SnapshotMeta
 from rayraft.ray.discovery.link_offers import Offer
 from rayraft.ray.machines.placement import Place
 from rayraft.ray.private import is_ray_worker
@@ -173,7 +173,7 @@ class Node(_RetiredMethods):
     def plant(self, meta: SnapshotMeta, offset: int, data: bytes) -> int:
         return self.service.plant(meta, offset, data)
 
-    def planted(self, meta: SnapshotMeta, seed: ArchiveSeed | None = None) -> NodeReport:
+    def planted(self, meta: SnapshotMeta, seed: ArchiveSeed | Entry | None = None) -> NodeReport:
         return self.service.planted(meta, seed)
 
     def join(self, cluster_id: str) -> NodeReport:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from rayraft.errors import WrongDirectory
-from rayraft.raft.types import NO_NODE, Configuration, HardState, SnapshotMeta
+from rayraft.raft.types import NO_NODE, Configuration, Entry, HardState, SnapshotMeta
 from rayraft.storage.guards.identity import Identity, record_backup_restored
 from rayraft.storage.log.rocks_store import RocksLogStore
 from rayraft.storage.protocol import LogStore, SnapshotStore
@@ -21,13 +21,17 @@ def seed_chunk(directory: Path, meta: SnapshotMeta, offset: int, data: bytes) ->
 
 
 def finish_seeding(
-    directory: Path, identity: Identity, meta: SnapshotMeta, write_witness_snapshot: Callable[[BinaryIO], None] | None
+    directory: Path,
+    identity: Identity,
+    meta: SnapshotMeta,
+    write_witness_snapshot: Callable[[BinaryIO], None] | None,
+    last_entry: Entry | None = None,
 ) -> Identity:
     """Finish restoring a backup by durably starting the log after its snapshot. Call this before `seal`.
 
-    ``write_witness_snapshot`` writes the snapshot of a witness, which stores no data. The call can be retried after an
-    interruption. Raises DamagedSnapshot if the received snapshot is incomplete or corrupt, WrongDirectory or
-    DiskFailed.
+    ``write_witness_snapshot`` writes the snapshot of a witness, which stores no data. ``last_entry`` follows the
+    snapshot, and counts as committed. The call can be retried after an interruption. Raises DamagedSnapshot if the
+    received snapshot is incomplete or corrupt, WrongDirectory or DiskFailed.
     """
 
     def fill(log: LogStore, snapshots: SnapshotStore) -> None:
@@ -36,6 +40,9 @@ def finish_seeding(
         else:
             snapshots.finish(meta)
         log.install(meta, HardState(meta.term, NO_NODE, meta.index))
+        if last_entry is not None:
+            log.write(HardState(last_entry.term, NO_NODE, last_entry.index), [last_entry])
+            log.sync()
 
     return seed_disk(directory, identity, meta.configuration, fill)
 

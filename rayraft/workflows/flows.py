@@ -77,9 +77,9 @@ class Flows:
     def resume(self, prefix: str = "") -> int:
         """Resume the paused runs whose names start with ``prefix``, and their children. Return how many there were.
 
-        `rayraft.restore` pauses the unfinished runs and the schedules that it copies from an archive, because resuming
-        them repeats whatever the original has done since. The run of a schedule is named ``schedule:NAME``. Runs
-        are also paused while their runtime environment is lost, and resuming them moves them to that of this process.
+        `rayraft.restore` pauses the unfinished runs and the schedules that it copies, because resuming them repeats
+        whatever the original has done since. The run of a schedule is named ``schedule:NAME``. Runs are also paused
+        while their runtime environment is lost, and resuming them moves them to that of this process.
         """
         if not isinstance(prefix, str):
             raise BadCall(f"prefix must be a string, not {prefix!r}")

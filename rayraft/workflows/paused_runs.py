@@ -5,27 +5,14 @@ from __future__ import annotations
 from functools import partial
 
 from rayraft.client.handle import Handle, Method, supports
-from rayraft.client.process.identity import has_exited
 from rayraft.client.waiting import LazyCall, SyncOrAsync, WaitGenerator
-from rayraft.machine.coordination.runs import RUNS
-from rayraft.machine.paused_runs import COUNT_PAUSED_RUNS, PAUSE_RUNS, RESUME_RUNS
+from rayraft.machine.paused_runs import COUNT_PAUSED_RUNS, RESUME_RUNS
 from rayraft.workflows.engine.backend import POOL_KEY_SEPARATOR
 from rayraft.workflows.engine.runtime import backend_for
 
 
 def count_paused(coordinator: Handle, prefix: str = "") -> WaitGenerator[int]:
     return int((yield LazyCall(Method(coordinator, COUNT_PAUSED_RUNS, is_command=False), prefix)))
-
-
-def reassign_inherited_runs(coordinator: Handle) -> WaitGenerator[None]:
-    """Take the runs of a restored backup from their workers, which may be alive but never call this group.
-
-    A pause does that. If runs are paused already, resuming would resume those too, so nothing is done.
-    """
-    summary = (yield LazyCall(coordinator.look, RUNS)) or {}
-    if not all(map(has_exited, summary.get("workers", ()))) and not (yield from count_paused(coordinator)):
-        yield LazyCall(Method(coordinator, PAUSE_RUNS, is_command=True))
-        yield from _resume_inherited(coordinator, "", exact=False)
 
 
 def pause_pool(coordinator: Handle, pool: str) -> bool:

@@ -25,7 +25,7 @@ from rayraft.errors import (
 )
 from rayraft.machine.pickling.recursion import with_deep_stack
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.raft.types import NodeId, SnapshotMeta
+from rayraft.raft.types import Entry, NodeId, SnapshotMeta
 from rayraft.ray.process.lifecycle import NodeLifecycle
 from rayraft.ray.process.report import node_report
 from rayraft.ray.spec import ArchiveSeed, NodeReport, NodeState
@@ -161,18 +161,19 @@ class Bootstrap:
         if self._machine is not None:
             self._machine.snapshots.given_class = lambda: given
 
-    def planted(self, meta: SnapshotMeta, seed: ArchiveSeed | None = None) -> NodeReport:
-        """Finish seeding: make the stored backup the snapshot that the log starts from, or download ``seed``."""
+    def planted(self, meta: SnapshotMeta, seed: ArchiveSeed | Entry | None = None) -> NodeReport:
+        """Finish seeding: download an `ArchiveSeed`, or start the log from the stored backup and its closing entry."""
 
         def finish(directory: Path, identity: Identity) -> Identity:
             configuration = meta.configuration
             machine = ReplicatedMachine(self._machine or make_blank_machine(self._disk.spec.machine))
             bare = machine.save if identity.node_id in configuration.witnesses else None
-            if seed is None:
-                return finish_seeding(directory, identity, meta, bare)
-            if bare is not None:  # a witness downloads nothing
-                closing = SnapshotMeta(seed.closing.index, seed.closing.term, configuration)
-                return finish_seeding(directory, identity, closing, bare)
+            closing = seed.closing if isinstance(seed, ArchiveSeed) else seed
+            if bare is not None and closing is not None:  # a witness stores neither the state nor the entry
+                last = SnapshotMeta(closing.index, closing.term, configuration)
+                return finish_seeding(directory, identity, last, bare)
+            if not isinstance(seed, ArchiveSeed):
+                return finish_seeding(directory, identity, meta, bare, closing)
             fill = partial(restore_to_disk, Chain(download_bucket(seed.url)), seed.point, seed.closing, configuration)
             return seed_disk(directory, identity, configuration, fill)
 

@@ -49,7 +49,7 @@ class StartedGroup:
     def handle(self) -> Handle:
         """Return a handle, and resume the group's workflows. Call this after `reconcile_groups`."""
         handle = self.cluster.handle(self.options.settings.client, self.options.timeout_s)
-        resume_workers(handle, was_down=self.launched is not None, is_from_backup=self.options.seed_disks is not None)
+        resume_workers(handle, was_down=self.launched is not None)
         return handle
 
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from rayraft.archive.options import Archive
 from rayraft.archive.restore_time import parse_restore_time
-from rayraft.archive.restoring import chosen_point, format_time
+from rayraft.archive.restoring import chosen_point, closing_entry_after, format_time
 from rayraft.archive.urls import is_url, normalize_url
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
 from rayraft.coordination.workflow_scope import not_in_workflows
@@ -25,10 +25,11 @@ from rayraft.machine.code.canonical import qualified_class_name
 from rayraft.machine.code.classes import read_attached_sources
 from rayraft.machine.code.modules import MAIN_MODULE, restoring_overlay
 from rayraft.machine.keyvalue_disk import DiskKeyValue
+from rayraft.machine.paused_runs import is_coordinator
 from rayraft.machine.pickling.bytecode import guarded_loads
 from rayraft.machine.pickling.state import has_store_state
 from rayraft.machine.sharding.by_key import check_reshardable
-from rayraft.raft.types import Configuration, NodeId, SnapshotMeta
+from rayraft.raft.types import NodeId, SnapshotMeta
 from rayraft.ray.admin.actors import errors_by_node, format_node_reasons, gather
 from rayraft.ray.admin.archive import open_chain
 from rayraft.ray.admin.backup import local_backup
@@ -91,7 +92,10 @@ def restore(
     to the time ``at``: a datetime, a Unix time or a string such as ``"2026-12-24 09:00"``, in local time unless it
     names a zone. The archive and its group are not affected. To archive the new object too, pass an unused ``archive``.
     ``handle.cluster.found.restored_until`` is the time that was reached, which is before ``at`` if the group had shut
-    down by then. The copy of an archived `Coordinator` has its runs and schedules paused; see `Flows.resume`.
+    down by then.
+
+    A restored `Coordinator` has its runs and schedules paused, because they would repeat whatever the original has done
+    since. `Flows.resume` resumes them.
 
     The backup of a sharded object is a directory. It is restored to the same number of shards, or to ``shards``. An
     unsharded backup can also be restored to ``shards`` if its methods declare their routing (see `command`).
@@ -200,7 +204,7 @@ def _restore_backup(
     def plant(cluster: Cluster) -> None:
         if given is not None:
             offer_class(cluster, given.spec_template.machine)
-        _seed_nodes(cluster, files[shard_number_of(cluster.name)], options.initial_configuration)
+        _seed_nodes(cluster, files[shard_number_of(cluster.name)], options)
 
     if sharded:
         check_routes(machine, len(files) if shards is None else shards)
@@ -253,8 +257,9 @@ def _class_from_backup(header: BackupHeader, path: Path) -> tuple[type, Sequence
     return cls, args, kwargs
 
 
-def _seed_nodes(cluster: Cluster, path: Path, configuration: Configuration) -> None:
+def _seed_nodes(cluster: Cluster, path: Path, options: StartOptions) -> None:
     """Stream the backup to all nodes in parallel, chunk by chunk."""
+    configuration = options.initial_configuration
     with open_backup(path) as (header, file):
         meta, offset = SnapshotMeta(header.index, header.term, configuration), 0
         while data := file.read(CHUNK_BYTES):
@@ -268,7 +273,9 @@ def _seed_nodes(cluster: Cluster, path: Path, configuration: Configuration) -> N
                     raise StorageError(
                         f"node {node} stored {held} bytes of the backup, but {offset} were sent: {_RETRY_ADVICE}"
                     )
-    calls = {node: cluster.actor(node).planted.remote(meta) for node in cluster.nodes}
+    # The pause is in the log before any node runs, so no timer or worker can come first.
+    closing = closing_entry_after(meta.index, meta.term) if is_coordinator(options.cls) else None
+    calls = {node: cluster.actor(node).planted.remote(meta, closing) for node in cluster.nodes}
     for node, report in _gather_or_raise(cluster, calls).items():
         if not isinstance(report, NodeReport):
             raise StorageError(f"node {node} could not store the backup ({report}): {_RETRY_ADVICE}")

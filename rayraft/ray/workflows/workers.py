@@ -44,7 +44,7 @@ from rayraft.workflows.engine.worker import (
     take_run_from_pool,
     take_run_from_shared_pool,
 )
-from rayraft.workflows.paused_runs import count_paused, pause_pool, reassign_inherited_runs
+from rayraft.workflows.paused_runs import count_paused, pause_pool
 from rayraft.workflows.values import code
 
 log = logging.getLogger("rayraft")
@@ -326,7 +326,7 @@ def restore_workers(coordinator: Handle) -> None:
         ensure_dispatcher(coordinator)
 
 
-def resume_workers(coordinator: Handle, *, was_down: bool = False, is_from_backup: bool = False) -> None:
+def resume_workers(coordinator: Handle, *, was_down: bool = False) -> None:
     """Provide workers for the unfinished runs of a group that `rayraft.start` has resumed or found running.
 
     Runs whose environment this Ray cluster lacks continue in that of this process only if it `can_replace` theirs.
@@ -334,14 +334,12 @@ def resume_workers(coordinator: Handle, *, was_down: bool = False, is_from_backu
     """
     if not is_current_coordinator(coordinator):
         return
-    if is_from_backup:
-        wait(reassign_inherited_runs(coordinator))
     group, summary = coordinator.name, coordinator.look(RUNS) or {}
     if (summary.get(RESTING) or summary.get(CANCELLED)) and (paused := wait(count_paused(coordinator))):
         log.warning(
-            f"{paused} workflow run(s) or schedule(s) of {group!r} are paused, because they were copied from the "
-            f"archive of another group and would repeat its side effects. `rayraft flows list {group}` shows them. "
-            "Resume one with Flow.retry(), or all with Flows.resume()"
+            f"{paused} workflow run(s) or schedule(s) of {group!r} are paused, because they were restored and would "
+            f"repeat whatever the original has done since. `rayraft flows list {group}` shows them. Resume one with "
+            f'Flow.retry(), or all with rayraft.Flows(handle).resume() or `rayraft flows resume {group} ""`'
         )
     if not (unfinished := summary.get("kept")):
         return

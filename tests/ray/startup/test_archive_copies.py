@@ -21,7 +21,7 @@ def test_workflows_resume_in_a_copy_from_a_backup_and_pause_in_a_copy_from_an_ar
 ) -> None:
     archive = tmp_path / "archive"
     coord = start_group(rayraft.Coordinator, "original", nodes=1, archive=archive)
-    run_continues_in_a_copy_from_a_backup(start_group, coord, tmp_path)
+    run_is_paused_in_a_copy_from_a_backup(start_group, coord, tmp_path)
     run_is_paused_in_a_copy_from_the_archive(start_group, coord, archive, caplog)
 
     shutil.rmtree(tmp_path / "original")
@@ -29,7 +29,7 @@ def test_workflows_resume_in_a_copy_from_a_backup_and_pause_in_a_copy_from_an_ar
     assert "paused" not in continued.status()
 
 
-def run_continues_in_a_copy_from_a_backup(start_group: Start, coord: Any, tmp_path: Path) -> None:
+def run_is_paused_in_a_copy_from_a_backup(start_group: Start, coord: Any, tmp_path: Path) -> None:
     backup, executed = tmp_path / "coord.backup", list[str]()
 
     @rayraft.step
@@ -47,7 +47,9 @@ def run_continues_in_a_copy_from_a_backup(start_group: Start, coord: Any, tmp_pa
     start_group.names.append("copy")  # type: ignore[attr-defined]
     copy = rayraft.restore(backup, name="copy", data_dir=tmp_path / "copy", nodes=1, supervise=False)
     restored = rayraft.Flow(copy, "run", workflow)
-    assert "paused" not in restored.status()
+    assert "paused" in restored.status()
+    assert executed == ["first", "second"]
+    assert rayraft.Flows(copy).resume() == 1
     assert restored.result(120) == ["first", "second"]
     assert executed == ["first", "second", "second"]
 
@@ -65,6 +67,7 @@ def run_is_paused_in_a_copy_from_the_archive(
     start_group.names.append("clone")  # type: ignore[attr-defined]
     clone = rayraft.restore(archive, name="clone", data_dir=archive.with_name("clone"), nodes=1, supervise=False)
     assert "1 workflow run(s) or schedule(s) of 'clone' are paused" in caplog.text
+    assert all(f'`rayraft flows resume {name} ""`' in caplog.text for name in ("copy", "clone"))
     inherited = rayraft.Flow(clone, "approval")
     inherited.send("in the copy")
     assert "paused" in inherited.status()
