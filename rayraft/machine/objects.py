@@ -52,6 +52,7 @@ from rayraft.machine.disk.rows import CURRENT, RowFault
 from rayraft.machine.guarded_calls import GuardedCalls
 from rayraft.machine.hashing.content import state_content
 from rayraft.machine.hashing.digest import DIGEST_HOOK, HashChunk, digest_of
+from rayraft.machine.hashing.tags import TaggedContent
 from rayraft.machine.instance import Instance, rejection_reason
 from rayraft.machine.keyed_calls import KeyedCalls
 from rayraft.machine.outcomes import TIMER_POSITION, OutcomeRecorder
@@ -648,6 +649,8 @@ class ObjectMachine:
             if not self.instance.is_blank:
                 get_state = getattr(self.cls, DIGEST_HOOK, object_state)
                 state = get_state(self.instance.obj)
+                if isinstance(stand_in, TaggedContent):
+                    state = stand_in.images.content_of_state(self.instance.obj, state)
             # Upgrades and services count only once they are used, which keeps the digests in older logs valid.
             used_services = self.services.summary()
             hashed = state

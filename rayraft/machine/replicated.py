@@ -22,6 +22,7 @@ from rayraft.machine.hashing.tags import (
     CHUNKED,
     CORRECTED,
     FOREIGN_ROWS,
+    HAS_IMAGES,
     TaggedContent,
     UnchangedContent,
     has_foreign_rows,
@@ -40,6 +41,7 @@ from rayraft.machine.wire.requests import (
     CHUNK_RULES,
     CLOSE_SESSION,
     NEW_SESSION,
+    RECOVERY_RULES,
     SESSION_ID_BYTES,
     TIMER_SESSION,
     ReloadTriggers,
@@ -425,9 +427,14 @@ class ReplicatedMachine:
 
     def tagged_digest(self) -> bytes:
         """Return the digest that replicas compare, followed by one byte of flags (`rayraft.machine.hashing.tags`)."""
+        chunk_hasher = hash_chunk if self.sessions.rules >= CHUNK_RULES else None
         content = self._new_stand_in()
-        digest = self.machine.digest(content, hash_chunk if self.sessions.rules >= CHUNK_RULES else None)
-        return self._with_sessions(digest) + bytes([content.flags])
+        digest = self._with_sessions(self.machine.digest(content, chunk_hasher))
+        if not (isinstance(content, TaggedContent) and content.images.has_images):
+            return digest + bytes([content.flags])
+        if self.sessions.rules >= RECOVERY_RULES:  # a replay must reproduce at least what is outside the images
+            digest += self.machine.digest(TaggedContent(self.digest_tag, omits_images=True), chunk_hasher)
+        return digest + bytes([content.flags | HAS_IMAGES])
 
     def _new_stand_in(self) -> UnchangedContent:
         """Return a function that chooses what one digest hashes in place of each object, and collects its flags."""

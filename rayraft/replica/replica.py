@@ -168,6 +168,7 @@ class Replica:
         # Applying entries, and checking the resulting state.
         state_reader = digester or InlineReader()
         crash_marker = deaths or CrashMarker()
+        self._replay_check = ReplayCheck(config.replay_check, raft, machine, crash_marker)
         self.divergence_check = DivergenceCheck(
             config,
             raft,
@@ -176,13 +177,13 @@ class Replica:
             snapshots,
             state_reader,
             health,
+            self._replay_check,
             pause,
             counters,
             send,
             self.halt,
             on_divergence,
         )
-        self._replay_check = ReplayCheck(config.replay_check, raft, machine, crash_marker)
         self._keepalive = Keepalive(raft, clock, send, has_thread=fork_queries)
         self.applier = EntryApplier(
             raft.log,
@@ -332,6 +333,7 @@ class Replica:
             self.raft,
             self.machine,
             self._health,
+            self._replay_check,
             self._crash_marker,
             self.compaction,
             self._snapshot_exchange,

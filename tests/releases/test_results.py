@@ -28,4 +28,4 @@ def test_replay_computes_the_logged_checksum(path: Path, is_from_snapshot: bool)
             machine.apply(entry)
     chain = machine.observer.results
     assert len(chain.history) > len(results())
-    assert chain.latest == chain.logged
+    assert (chain.latest.entry, chain.latest.exact) == (chain.logged.entry, chain.logged.exact)

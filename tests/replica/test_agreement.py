@@ -421,22 +421,13 @@ def test_replay_with_other_results_needs_the_override_only_once() -> None:
     assert group.state()[0] == ["second"]
 
 
-def test_replay_that_lists_the_same_items_in_another_order_is_not_refused() -> None:
+def test_replay_that_lists_the_same_items_in_another_order_is_refused() -> None:
     group = Agreeing(voters=(1,))
     group.call("letters")
     OUTSIDE["value"] = "frits"
     group.restart_all()
-    assert group.call("add") == 1
-
-
-def test_replay_that_swaps_the_bytes_of_a_number_is_refused() -> None:
-    group = Agreeing(voters=(1,))
-    OUTSIDE["value"] = 0x0102
-    group.call("read")
-    OUTSIDE["value"] = 0x0201
-    group.restart_all()
     group.until(lambda: refusals(group))
-    assert "Desk.read returns other results" in refusals(group)[0]
+    assert "Desk.letters returns other results" in refusals(group)[0]
 
 
 def test_group_with_a_witness_answers_while_a_full_node_is_down() -> None:

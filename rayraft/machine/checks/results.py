@@ -12,28 +12,26 @@ from typing import Any, NamedTuple
 import msgspec
 
 from rayraft.machine.calls import Pickled, Raised
-from rayraft.machine.hashing.content import state_content
 from rayraft.machine.hashing.digest import digest_of
+from rayraft.machine.hashing.images import ImageFinder
 from rayraft.machine.pickling.arguments import PLAIN_TYPES
 
 MIN_HISTORY = 4096  # checksums that are kept for followers that lag
 MAX_ITEMS_HASHED_SEPARATELY = 1000
 _RAISED = b"raised"  # stands for any exception, whose message may hold an address
 _NOT_HASHABLE = b"not hashable"
-_BYTE_SUM_MASK = 0xFFFF  # the low half of an Adler-32 checksum is the sum of the bytes
-_TYPES_WITHOUT_ITEMS = frozenset({type(None), bool, int, float})
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class Checksum(NamedTuple):
-    """Stands for all results up to the log index ``entry``. ``unordered`` ignores the order within each result."""
+    """Stands for all results up to the log index ``entry``."""
 
     entry: int
     exact: int
-    unordered: int
+    unused: int = 0  # logs, snapshots, markers and messages have this place, and its value means nothing
 
 
-NO_CHECKSUM = Checksum(0, 0, 0)
+NO_CHECKSUM = Checksum(0, 0)
 
 
 class ResultChain:
@@ -64,7 +62,8 @@ class ResultChain:
         self.history = [checksum]
         self._commands: list[set[str]] = [set()]  # those that ran in each entry of ``history``
         self._exact = checksum.exact
-        self._unordered = checksum.unordered
+        self.last_image_index = 0  # of the last entry with a result that held an image
+        self._images = ImageFinder()  # for the current entry
         self.entry_commands: set[str] = set()  # those that have run in the current entry
         self._object_bytes = _NOT_HASHABLE
         self.must_salt = False
@@ -73,7 +72,7 @@ class ResultChain:
     def hash_object(self, result: Any) -> None:
         """Hash a result that is about to be pickled, because equal objects can have different pickles."""
         try:
-            self._object_bytes = _comparable_bytes(result)
+            self._object_bytes = _comparable_bytes(result, self._images)
         except Exception:  # the object's hooks may raise anything
             self._object_bytes = _NOT_HASHABLE
 
@@ -93,9 +92,6 @@ class ResultChain:
             except (OverflowError, UnicodeEncodeError, TypeError, msgspec.EncodeError):
                 data = digest_of(result)
         self._exact = zlib.crc32(data, self._exact)
-        if kind not in _TYPES_WITHOUT_ITEMS:
-            data = b"%d" % (zlib.adler32(data) & _BYTE_SUM_MASK)
-        self._unordered = zlib.crc32(data, self._unordered)
         self.entry_commands.add(command)
 
     def end_entry(self, index: int) -> None:
@@ -104,8 +100,11 @@ class ResultChain:
             self.must_salt = False
             self.salted_at = index
             self._exact = zlib.crc32(b"%d" % self.salt, self._exact)
+        if self._images.has_images:
+            self._images.has_images = False
+            self.last_image_index = index
         self.is_in_use = True
-        self.latest = Checksum(index, self._exact, self._unordered)
+        self.latest = Checksum(index, self._exact)
         self.history.append(self.latest)
         self._commands.append(self.entry_commands)
         self.entry_commands = set()
@@ -141,20 +140,20 @@ class ResultChain:
         return sorted(set[str]().union(*entries))
 
 
-def _comparable_bytes(result: Any) -> bytes:
-    """Return bytes that are equal for equal results, and that are only permuted if the result's items are."""
+def _comparable_bytes(result: Any, content: ImageFinder) -> bytes:
+    """Return bytes that are equal for equal results."""
     kind = type(result)
     if kind not in (list, tuple, dict) or len(result) > MAX_ITEMS_HASHED_SEPARATELY:
-        return digest_of(result, state_content)
+        return digest_of(result, content)
     items = result.items() if kind is dict else result
-    return b"".join(map(_comparable_item, items))
+    return b"".join([_comparable_item(item, content) for item in items])
 
 
-def _comparable_item(item: Any) -> bytes:
+def _comparable_item(item: Any, content: ImageFinder) -> bytes:
     is_flat = type(item) in PLAIN_TYPES or (type(item) is tuple and PLAIN_TYPES.issuperset(map(type, item)))
     if is_flat:
         try:
             return _encode(item)  # several times as fast as a digest
         except (OverflowError, UnicodeEncodeError, msgspec.EncodeError):
             pass
-    return digest_of(item, state_content)
+    return digest_of(item, content)

@@ -184,3 +184,4 @@ _CONVERTERS: dict[str, Callable[[Any], Any]] = {
     "torch.Optimizer": _optimizer,
     "torch.RemovableHandle": type,
 }
+PACKAGES_HASHED_BY_CONTENT = frozenset(name.partition(".")[0] for name in _CONVERTERS)

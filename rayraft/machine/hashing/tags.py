@@ -12,7 +12,7 @@ from typing import Any
 from rayraft.machine.checks.packages import InstalledPackages
 from rayraft.machine.disk.disk_dict import stored_table_of
 from rayraft.machine.disk.rows import RowStore
-from rayraft.machine.hashing.content import state_content
+from rayraft.machine.hashing.images import ImageFinder, may_make_image
 
 DIGEST_SCHEME = 3  # increment this whenever `content_digest` changes for any value
 _SCHEME_WITH_PICKLED_ENUMS = 2  # it differs from scheme 3 only where Python pickles enums by name
@@ -23,6 +23,7 @@ FOREIGN_ROWS = "+foreign-rows"  # the suffix of a tag if stored rows were hashed
 CORRECTED = "+corrected"  # in a tag if a corrected class has loaded the state, which it may have changed
 CHUNKED = "+chunks"  # in the tag of a comparison whose digests use `rayraft.machine.hashing.columns`
 HAS_ENUMS = 2  # a flag in the last byte of a `tagged_digest`
+HAS_IMAGES = 4  # likewise (`rayraft.machine.hashing.images`)
 
 
 def tag_of(environment: InstalledPackages | None, scheme: int = DIGEST_SCHEME) -> str:
@@ -57,14 +58,19 @@ class TaggedContent(UnchangedContent):
     that holds enums or objects from packages therefore counts only by its length.
     """
 
-    def __init__(self, tag: str) -> None:
+    def __init__(self, tag: str, *, omits_images: bool = False) -> None:
         self._has_foreign_rows = tag.endswith(FOREIGN_ROWS)
+        self.images = ImageFinder(omits_images=omits_images)
 
     def __call__(self, value: Any) -> Any:
-        if (table := stored_table_of(value)) is not None and table.has_version_dependent_hashes:
-            if table.has_enums:
+        table = stored_table_of(value)
+        if table is None:
+            if issubclass(type(value), Enum):
                 self.flags = HAS_ENUMS
-            return ("rows", table.length) if self._has_foreign_rows else value
-        if issubclass(type(value), Enum):
+            return self.images(value)
+        if table.has_enums:
             self.flags = HAS_ENUMS
-        return state_content(value)
+        has_images = any(map(may_make_image, table.classes))  # the rows are not read, so their classes decide
+        self.images.has_images |= has_images
+        is_foreign = self._has_foreign_rows and table.has_version_dependent_hashes
+        return ("rows", table.length) if is_foreign or (has_images and self.images.omits_images) else value

@@ -77,10 +77,10 @@ def wait_for_leader(cluster: GroupActors, timeout_s: float = FOREVER) -> Stuck |
 
 
 def replay_refusal(reports: Reports) -> str:
-    """Return why the log is not replayed, if all running nodes other than witnesses refuse it."""
-    replicas = running_replicas(reports).items()
-    refusals = [each.replay_refusal for node, each in replicas if node not in each.configuration.witnesses]
-    return refusals[0] if refusals and all(refusals) else ""
+    """Return why the log is not replayed, if a running node refuses it and none has a state to rebuild it from."""
+    replicas = [each for node, each in running_replicas(reports).items() if node not in each.configuration.witnesses]
+    refusals = [each.replay_refusal for each in replicas if each.replay_refusal]
+    return refusals[0] if refusals and all(each.replay_refusal or each.diverged for each in replicas) else ""
 
 
 def is_stuck(reports: Reports) -> bool:

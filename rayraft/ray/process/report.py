@@ -8,6 +8,7 @@ from typing import Any
 
 from rayraft.errors import (
     RayraftError,
+    ReplayRefused,
     StateDiverged,
     StorageError,
 )
@@ -105,7 +106,7 @@ def _provenance(node: NodeLifecycle) -> Provenance:
 def _divergence_error(node: NodeId, replica: ReplicaStatus | None) -> StateDiverged | None:
     """Return the error to report if the replicas diverged and this node may be wrong, or else None."""
     if replica is not None and replica.replay_refusal:
-        return StateDiverged(replica.replay_refusal)
+        return ReplayRefused(replica.replay_refusal)
     divergence: Divergence | None = replica.divergence if replica is not None else None
     if (
         replica is None

@@ -38,6 +38,7 @@ from rayraft.replica.agreement.messages import (
 from rayraft.replica.agreement.takeover import Finding, Takeover
 from rayraft.replica.config import ReplicaConfig
 from rayraft.replica.faults.health import HaltReason, StateHealth
+from rayraft.replica.faults.replay_check import ReplayCheck
 from rayraft.replica.snapshots.compaction import Compaction
 from rayraft.replica.snapshots.exchange import SnapshotExchange
 from rayraft.storage.crash_marker import CrashMarker
@@ -61,6 +62,7 @@ class ResultAgreement:
         raft: Raft,
         machine: StateMachine,
         health: StateHealth,
+        replay_check: ReplayCheck,
         marker: CrashMarker,
         compaction: Compaction,
         exchange: SnapshotExchange,
@@ -73,6 +75,7 @@ class ResultAgreement:
         self._raft = raft
         self._machine = machine
         self._health = health
+        self._replay_check = replay_check
         self._compaction = compaction
         self._exchange = exchange
         self._halt = halt
@@ -169,9 +172,8 @@ class ResultAgreement:
         if raft.leading is None:
             self._follower = self._new_follower()
             return
-        level = self._config.replay_check
         self._takeover = Takeover(
-            raft, raft.leading, self._machine, self._acceptor, health, level, self._halt, self._send
+            raft, raft.leading, self._machine, self._acceptor, health, self._replay_check, self._halt, self._send
         )
 
     def _on_restored(self) -> None:

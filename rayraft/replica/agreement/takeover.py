@@ -14,9 +14,8 @@ from rayraft.raft.reads import FOREVER
 from rayraft.raft.types import NodeId
 from rayraft.replica.agreement.acceptor import Acceptor
 from rayraft.replica.agreement.messages import Answer, Question, Send
-from rayraft.replica.config import ReplayCheckLevel
 from rayraft.replica.faults.health import HaltReason, StateHealth
-from rayraft.replica.faults.replay_check import override_advice
+from rayraft.replica.faults.replay_check import ReplayCheck
 
 
 class Finding(enum.Enum):
@@ -30,7 +29,7 @@ class Takeover:
 
     Every result that a caller has heard was accepted by a majority, so that checksum covers it. If this node lacks
     those results, it hands over to a node that has them. If no node does, all have replayed the log differently, and
-    this one refuses to serve.
+    the `ReplayCheck` decides whether this one may serve.
     """
 
     def __init__(
@@ -40,17 +39,16 @@ class Takeover:
         machine: StateMachine,
         acceptor: Acceptor,
         health: StateHealth,
-        level: ReplayCheckLevel,
+        replay_check: ReplayCheck,
         halt: Callable[[HaltReason, int], None],
         send: Send,
     ) -> None:
         self._raft = raft
         self._leading = leading
-        self._machine = machine
         self._chain = machine.observer.results
         self._acceptor = acceptor
         self._health = health
-        self._level = level
+        self._replay_check = replay_check
         self._halt = halt
         self._send = send
         self._asked: Checksum | None = None
@@ -77,9 +75,10 @@ class Takeover:
             self._raft.transfer_leadership(holders[0])
         if holders or len(current) < len(candidates):
             return Finding.UNDECIDED
-        if self._is_difference_allowed(latest):
+        refusal = self._replay_check.results_refusal(self._health.matched_results, latest.entry)
+        if refusal is None:
             return Finding.TOLERATED
-        self._health.replay_refusal = self._refusal(latest)
+        self._health.replay_refusal = refusal
         self._halt(HaltReason.REFUSED, self._raft.log.applied + 1)
         return Finding.UNDECIDED
 
@@ -91,21 +90,3 @@ class Takeover:
         self.next_due = raft.now + raft.config.heartbeat_interval
         for node, progress in self._leading.progress.items():
             self._send(node, Question(self._leading.take_commit_for(progress), checksum))
-
-    def _is_difference_allowed(self, checksum: Checksum) -> bool:
-        """Results may list the same items in another order, and an operator may have changed the history."""
-        index = checksum.entry
-        was_repaired = self._raft.log.repairs.last_repair_up_to(index) > self._chain.history[0].entry
-        return self._chain.at(index).unordered == checksum.unordered or was_repaired or self._level != "strict"
-
-    def _refusal(self, checksum: Checksum) -> str:
-        cls = self._machine.description.cls.__name__
-        commands = self._chain.commands_between(self._health.matched_results, checksum.entry)
-        names = " or ".join(f"{cls}.{command}" for command in commands) or "a command"
-        return (
-            f"the replay of the log differs: {names} returns other results than callers were given, and no running "
-            "node has the state that gave them. The data is intact. Start the other nodes, or restore the packages, "
-            "files and variables that the command used and start the group again. To accept the different state, "
-            "which can lose or repeat acknowledged changes, start or restore it once with "
-            f"{override_advice('outcomes')}"
-        )

@@ -19,7 +19,8 @@ import msgspec
 
 from rayraft.machine.checks.determinism import Evidence
 from rayraft.machine.checks.query_guard import CHECKS_AFTER_DIVERGENCE
-from rayraft.machine.hashing.tags import ENUMS_TAG, HAS_ENUMS, UNTAGGED
+from rayraft.machine.hashing.graph import DIGEST_SIZE
+from rayraft.machine.hashing.tags import ENUMS_TAG, HAS_ENUMS, HAS_IMAGES, UNTAGGED
 from rayraft.machine.protocol import StateMachine
 from rayraft.raft.quorum import UNBOUNDED_INDEX, majority
 from rayraft.raft.raft import Raft
@@ -28,6 +29,7 @@ from rayraft.raft.types import NO_NODE, AnyMessage, Entry, NodeId, StateDigest, 
 from rayraft.replica.config import ReplicaConfig
 from rayraft.replica.faults.divergence import Divergence, TaggedVerdict, Verdict, comparable_part, make_verdict
 from rayraft.replica.faults.health import HaltReason, StateHealth
+from rayraft.replica.faults.replay_check import ReplayCheck
 from rayraft.replica.memory.forked import ChildFailed
 from rayraft.replica.memory.pausing import ApplyPause
 from rayraft.replica.memory.state_reader import InlineReader, StateReader
@@ -64,6 +66,8 @@ class DigestComparison:
     # This node's digest and, on the leader, the reported ones. None means that the node has no digest.
     digests: dict[NodeId, bytes | None] = field(default_factory=dict)
     tags: dict[NodeId, str] = field(default_factory=dict)  # a missing one is `UNTAGGED`
+    has_images: bool = False  # whether this node's state does (`rayraft.machine.hashing.images`)
+    holds_replay: bool = False  # whether the replay may not end before this node has its digest
     leader_digest_finished_at: float | None = None  # when the leader's own digest finished
     early_verdict: tuple[int, Verdict] | None = None  # a verdict that arrived before this node's digest, with its index
     last_report_sent: tuple[NodeId, float] | None = None  # the leader that this node last sent its digest to, and when
@@ -82,6 +86,8 @@ class DivergenceCheck:
        reports, and no node evaluates itself before it knows that it is a member.
     5. A digest counts against a node only if a node with the same tag has it too (`rayraft.machine.hashing.tags`). So
        nodes with other packages or another version never overrule it by themselves.
+    6. The states behind a replayed verdict may no longer exist, so the `ReplayCheck` judges a difference from it. A
+       user's object applies no new entry, and so a leader does not serve, before that.
     """
 
     def __init__(
@@ -93,6 +99,7 @@ class DivergenceCheck:
         snapshots: SnapshotStore,
         digester: StateReader | InlineReader,
         health: StateHealth,
+        replay_check: ReplayCheck,
         pause: ApplyPause,
         counters: Counters,
         send: Callable[[list[AnyMessage]], None],
@@ -109,6 +116,7 @@ class DivergenceCheck:
         self._store = store
         self._snapshots = snapshots
         self._health = health
+        self._replay_check = replay_check
         self._apply_pause = pause
         self._counters = counters
         self._send = send
@@ -143,8 +151,10 @@ class DivergenceCheck:
 
     @property
     def apply_limit(self) -> int:
-        """Return the last index that may be applied until this node has started its digest."""
-        return UNBOUNDED_INDEX if self._comparison.digest_start_at is None else self.latest_digest_index
+        """Return the last index that may be applied until this node has started its digest, or has finished it."""
+        if self._comparison.digest_start_at is not None:
+            return self.latest_digest_index
+        return self._replay_check.stored_index if self._comparison.holds_replay else UNBOUNDED_INDEX
 
     def compare(self) -> None:
         """Collect this node's finished state digest. On the leader, also investigate a mismatch with no majority."""
@@ -211,7 +221,10 @@ class DivergenceCheck:
         skips = has_backlog and self.digester.would_pause()
         if skips or self._health.halted is not None:
             self._comparison.digests[self._raft.id] = None  # reported as well, so that the leader does not wait
+            self._lift_apply_limit()
             return
+        is_replayed = index < self._replay_check.stored_index
+        self._comparison.holds_replay = is_replayed and self._machine.queries.has_user_class
         self._delay_digest(self._digest_start_position() * DIGEST_STAGGER_SECONDS)
         self._start_digest_if_due()
 
@@ -246,7 +259,7 @@ class DivergenceCheck:
 
     def _lift_apply_limit(self) -> None:
         self._comparison.digest_start_at = None
-        self._raft.apply_limit = self._apply_pause.last_applicable_index
+        self._raft.apply_limit = min(self._apply_pause.last_applicable_index, self.apply_limit)
 
     def _start_digest_if_due(self) -> None:
         """Start the state digest once this node's start time has come. A newly elected leader does not wait."""
@@ -288,9 +301,13 @@ class DivergenceCheck:
         if result != _NO_DIGEST:  # the digest, followed by one byte of flags
             digest = result[:-1]
             flags = result[-1]
+            comparison.has_images = bool(flags & HAS_IMAGES)
             if flags & HAS_ENUMS:  # such a digest needs a tag, because old logs may hash enums differently
                 comparison.tags.setdefault(self._raft.id, ENUMS_TAG)
         comparison.digests[self._raft.id] = digest or None
+        if comparison.holds_replay:
+            comparison.holds_replay = False
+            self._lift_apply_limit()
         if comparison.early_verdict is not None:  # the verdict arrived first, and has waited for this digest
             verdict_index, verdict = comparison.early_verdict
             comparison.early_verdict = None
@@ -323,14 +340,18 @@ class DivergenceCheck:
         majority_digest = verdict.majority_digest()
         distinct_digests = set(verdict.digests.values())
         suspects = verdict.suspects() if len(distinct_digests) > 1 else ()
-        is_outvoted = own_digest is not None and majority_digest is not None and own_digest != majority_digest
+        is_outvoted = False
+        if own_digest is not None and majority_digest is not None and own_digest != majority_digest:
+            is_outvoted = True
+            if index <= self._replay_check.stored_index and not self._refuse_replay(own_digest, majority_digest):
+                return
 
         query_guard = self._machine.queries.guard
         if (is_outvoted or suspects) and query_guard is not None:  # a query may have modified the state
             query_guard.check_upcoming_calls(CHECKS_AFTER_DIVERGENCE)
         if is_outvoted:
             self._health.divergence = Divergence(verdict.index, tuple(sorted({*suspects, node})), by_majority=True)
-            self._halt(HaltReason.DIVERGED, index)
+            self._halt(HaltReason.REFUSED if self._health.replay_refusal else HaltReason.DIVERGED, index)
             self._investigate_divergence(self._health.divergence)
         elif suspects:
             self._record_suspects(verdict.index, suspects, by_majority=majority_digest is not None)
@@ -342,6 +363,17 @@ class DivergenceCheck:
             is_undisputed = omits_nodes and distinct_digests <= {own_digest}
             if own_digest == majority_digest or is_undisputed:
                 self.verified_index = max(self.verified_index, verdict.index)
+
+    def _refuse_replay(self, own_digest: bytes, logged_digest: bytes) -> bool:
+        """Record a refusal, unless the difference between these digests is tolerated. Return whether there is one."""
+        # The second part of a digest leaves out the images. Logs from before `RECOVERY_RULES` lack it.
+        is_only_in_images = self._comparison.has_images and own_digest[DIGEST_SIZE:] == logged_digest[DIGEST_SIZE:]
+        refusal = self._replay_check.digest_refusal(
+            self.verified_index, self._comparison.index, is_only_in_images=is_only_in_images
+        )
+        if refusal:
+            self._health.replay_refusal = self._health.replay_refusal or refusal
+        return bool(refusal)
 
     def _record_suspects(self, index: int, suspects: tuple[NodeId, ...], *, by_majority: bool) -> None:
         """Record that the states of ``suspects`` differed at ``index``. A lasting divergence keeps its known cause."""
@@ -364,8 +396,9 @@ class DivergenceCheck:
     def reset(self, index: int) -> None:
         """Start over after the state was replaced from a snapshot at ``index`` that other nodes have verified."""
         self.digester.cancel()
-        self._lift_apply_limit()
         comparison = self._comparison
+        comparison.holds_replay = False
+        self._lift_apply_limit()
         if comparison.index <= index:
             self._comparison = DigestComparison(index, comparison.started_at)
             self.last_decided_index = index

@@ -54,7 +54,7 @@ class StateHealth:
     node: NodeId
     halted: Halt | None = None  # set by `Replica` or `SnapshotExchange` while the node must not serve
     stuck: Stuck | None = None  # set by `EntryApplier`
-    replay_refusal: str = ""  # set by `EntryApplier` or `Takeover` until the state is replaced
+    replay_refusal: str = ""  # the `ReplayCheck`'s; set by whoever halts for it, until the state is replaced
     divergence: Divergence | None = None  # the most recent one; set by `DivergenceCheck`
     # The rest is set by `rayraft.replica.agreement`.
     matched_results: int = UNBOUNDED_INDEX  # the state has a leader's results up to this index

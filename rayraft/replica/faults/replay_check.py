@@ -1,5 +1,8 @@
 """Checks a replay of the log against the first execution, which may have had other packages or files.
 
+Packages and outcomes are compared here, results in `Takeover`, and digests in `DivergenceCheck`. Whether a difference
+is refused or tolerated is decided only here.
+
 The leader logs its package versions once per term, and with each entry the outcomes of those that it has applied since
 the previous one. The last entries have no successor yet, so each node also keeps its own latest outcomes on its disk.
 """
@@ -9,6 +12,7 @@ from __future__ import annotations
 import logging
 import traceback
 from collections.abc import Iterator
+from typing import get_args
 
 from rayraft.machine.outcomes import (
     NO_ERRORS,
@@ -39,13 +43,7 @@ log = logging.getLogger("rayraft")
 REPORT_DELAY_SECONDS = 0.5  # without further commands, after which the last outcomes get an entry of their own
 MAX_UNCONFIRMED_OUTCOMES = 10_000  # the log of an older version confirms none
 MAX_ERROR_CHARS = 300
-
-
-def override_advice(level: ReplayCheckLevel) -> str:
-    return (
-        f"Settings(replay_check={level!r}). On the command line, pass `--replay-check {level}` to `rayraft restore`, "
-        "or to `rayraft retry` while the nodes are running"
-    )
+_LEVELS = get_args(ReplayCheckLevel)  # from the strictest on
 
 
 class ReplayCheck:
@@ -66,7 +64,7 @@ class ReplayCheck:
 
     def __init__(self, level: ReplayCheckLevel, raft: Raft, machine: StateMachine, marker: CrashMarker) -> None:
         self._level, self._raft, self._machine, self._marker = level, raft, machine, marker
-        self._stored_index = raft.log.last_index()
+        self.stored_index = raft.log.last_index()  # earlier processes have logged everything up to here
         self._first_contact: tuple[int, int] | None = None  # the term and commit index of the first leader
         self._live_from = UNBOUNDED_INDEX
         self._executed = self._confirmed = self.last_command_index = 0
@@ -107,7 +105,7 @@ class ReplayCheck:
     @property
     def may_snapshot(self) -> bool:
         raft_log = self._raft.log
-        return self._machine.recorder is None or raft_log.applied >= min(self._stored_index, raft_log.commit)
+        return self._machine.recorder is None or raft_log.applied >= min(self.stored_index, raft_log.commit)
 
     def check(self) -> None:
         assert all(self._confirmed < index <= self._executed for index in self._unconfirmed), "3: an outcome is stale"
@@ -215,29 +213,24 @@ class ReplayCheck:
         """Return a refusal if ``entry`` first ran with other packages (invariant 1) and the check is strict."""
         stored, environment = self._marker.record, self._machine.environment
         is_unchanged = environment is None or stored.environment == environment.id
-        if is_unchanged and stored.environment_since <= entry.index <= self._stored_index:
+        if is_unchanged and stored.environment_since <= entry.index <= self.stored_index:
             return None
         if not (changed := self._machine.changed_packages(entry.term)):
             return None
-        if self._has_warned and self._level != "strict":
+        if self._has_warned and self._level != "strict":  # a later message would be dropped, so none is built
             self.snapshot_goal = entry.index
             return None
         problem = f"{self._command_at(entry.index, 0)} first ran with other packages: {changed}"
-        if self._level != "strict":
-            self._tolerate(problem)
-            return None
-        if self._has_mixed_versions(entry):
-            return (
-                f"the log cannot be replayed safely, because {problem}. Other commands in it ran with other versions "
-                "than this one, and no snapshot separates them yet, so no version can replay them all. The data is "
-                "intact. If the versions compute the same results, take that snapshot by starting or restoring the "
-                f"group once with {override_advice('outcomes')}"
-            )
-        return (
-            f"the log cannot be replayed safely, because {problem}. The data is intact. Start or restore the group "
-            "with the old versions, shut it down so that it takes a snapshot, and then upgrade. If the new versions "
-            f"compute the same results, start or restore it once with {override_advice('outcomes')}"
+        remedy = (
+            "Start or restore the group with the old versions, shut it down so that it takes a snapshot, and then "
+            "upgrade. If the new versions compute the same results"
         )
+        if self._has_mixed_versions(entry):
+            remedy = (
+                "Other commands in the log ran with other versions than this one, and no snapshot separates them yet, "
+                "so no version can replay them all. If the versions compute the same results"
+            )
+        return self._judge(f"the log cannot be replayed safely, because {problem}", remedy, "outcomes")
 
     def _has_mixed_versions(self, entry: Entry) -> bool:
         """Return whether the versions that first ran ``entry`` would be refused at another command of the replay."""
@@ -279,22 +272,58 @@ class ReplayCheck:
                 problem += ", or its guard (when=) was false and is now true"
         else:
             problem = f"{command} and the commands after it in that entry now raise other exceptions"
-        if self._level == "off":
-            self._tolerate(problem)
+        changed = self._machine.changed_packages(term) or "none"
+        return self._judge_difference(f"{problem}. Changed packages: {changed}", "off")
+
+    # --- the verdict --------------------------------------------------------------------------------------------------
+
+    def results_refusal(self, after: int, last: int) -> str | None:
+        """Judge results that first differ between these entries, and that no running node has. See `_judge`."""
+        chain = self._machine.observer.results
+        if self._raft.log.repairs.last_repair_up_to(last) > chain.history[0].entry:  # an operator changed the history
             return None
-        changed = self._machine.changed_packages(term)
+        problem = f"{self._commands_between(after, last)} returns other results than callers were given"
+        if chain.last_image_index > after:
+            self._tolerate(f"{problem}, or equal ones that are pickled differently")
+            return None
+        return self._judge_difference(f"{problem}, and no running node has the state that gave them", "outcomes")
+
+    def digest_refusal(self, after: int, last: int, *, is_only_in_images: bool) -> str | None:
+        """Judge a state that first differs from the logged digests between these entries. See `_judge`."""
+        problem = f"{self._commands_between(after, last)} leaves another state at entry {last} than when it first ran"
+        if is_only_in_images:
+            self._tolerate(f"{problem}, or an equal one that is pickled differently")
+            return None
+        return self._judge_difference(problem, "outcomes")
+
+    def _judge_difference(self, problem: str, accepted_from: ReplayCheckLevel) -> str | None:
+        remedy = (
+            "Start any nodes that are down, or put back the packages, files and variables that the command used and "
+            "start the group again. To accept the different state, which can lose or repeat acknowledged changes"
+        )
+        return self._judge(f"the replay of the log differs: {problem}", remedy, accepted_from)
+
+    def _judge(self, problem: str, remedy: str, accepted_from: ReplayCheckLevel) -> str | None:
+        """Return the refusal, or None if the level accepts ``problem``. ``remedy`` leads up to the advice on that."""
+        if _LEVELS.index(self._level) >= _LEVELS.index(accepted_from):
+            self._tolerate(f"{problem} (replay_check={self._level!r})")
+            return None
         return (
-            f"the replay of the log differs: {problem}. Changed packages: {changed or 'none'}. The data is intact. "
-            "Restore the packages, files and variables that the command used, and start or restore the group again. "
-            "To accept the different state, which can lose acknowledged writes, do that once with "
-            f"{override_advice('off')}"
+            f"{problem}. The data is intact. {remedy}, start or restore the group once with "
+            f"Settings(replay_check={accepted_from!r}). On the command line, pass `--replay-check {accepted_from}` to "
+            "`rayraft restore`, or to `rayraft retry` while the nodes are running"
         )
 
     def _tolerate(self, problem: str) -> None:
-        self.snapshot_goal = self._executed
+        """Go on, and ask for a snapshot, so that no later replay meets the same difference."""
+        self.snapshot_goal = max(self._executed, self._raft.log.applied)
         if not self._has_warned:
             self._has_warned = True
-            log.warning("node %d continues because replay_check=%r: %s", self._raft.id, self._level, problem)
+            log.warning("node %d continues although %s", self._raft.id, problem)
+
+    def _commands_between(self, after: int, last: int) -> str:
+        commands = self._machine.observer.results.commands_between(after, last)
+        return " or ".join(f"{self._machine.description.cls.__name__}.{name}" for name in commands) or "a command"
 
     def _command_at(self, index: int, position: int) -> str:
         command = "a timer's call" if position == TIMER_POSITION else "a command"
