@@ -14,7 +14,7 @@ from rayraft.machine.outcomes import ExecutionRecord
 from rayraft.machine.protocol import StateMachine
 from rayraft.machine.wire.requests import LATEST_RULES, RESHARD_RULES, CommandBatch, Fragment
 from rayraft.raft.raft import Raft
-from rayraft.raft.types import EntryKind, NodeId
+from rayraft.raft.types import EntryKind
 from rayraft.replica.faults.health import StateHealth
 
 SEED_BYTES = 32  # as many as a token from `secrets` has
@@ -59,7 +59,6 @@ class LogTime:
         self._base_log_time = _UNKNOWN
         self._base_local_time = 0.0  # the local clock reading that corresponds to ``_base_log_time``
         self.last_query_time = 0  # the log time that a query last saw
-        self.initial_rules: dict[NodeId, int] = {}  # what each initial voter supported at bootstrap, if known
         self._recheck_rules_at = 0.0  # when a leader next works out `shared_rules` for a built-in class
         # Asks a leader to run `ScheduledCallProposer.propose` even without timers. That starts the term's log time, and
         # now and then logs the time that queries have seen, so that a restart of all nodes does not set it far back.
@@ -150,14 +149,13 @@ class LogTime:
                 continue
             member_rules = progress.rules
             if member_rules is None:
-                member_rules = max(logged_rules, self.initial_rules.get(node, 0))
+                member_rules = logged_rules
             rules = min(rules, member_rules)
         return rules
 
     def are_rules_unknown(self) -> bool:
         """Return whether `shared_rules` may rise once the silent members answer."""
-        known = {self._raft.id, *self.initial_rules}
-        others = (progress for node, progress in self._raft.progress.items() if node not in known)
+        others = (progress for node, progress in self._raft.progress.items() if node != self._raft.id)
         return any(progress.rules is None for progress in others)
 
     def _begin_term(self, now: float) -> None:

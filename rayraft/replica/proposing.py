@@ -6,7 +6,7 @@ several entries. `TurnOrder` keeps the callers that wait for a guard (``when=``)
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 
 from msgspec.structs import replace
@@ -15,6 +15,7 @@ from rayraft.machine.calls import KEY_PROBE, KEYED_CALL_METHOD, PICKLE_PREFIX
 from rayraft.machine.protocol import StateMachine
 from rayraft.machine.wire.requests import Fragment, Status, encode_trimmed_batch, not_leader_reply, reply
 from rayraft.raft.raft import Raft
+from rayraft.raft.types import NodeId
 from rayraft.replica.admission import Admission, ReplyCallback
 from rayraft.replica.archiving import Archiving
 from rayraft.replica.config import ReplicaConfig
@@ -161,6 +162,20 @@ class Proposer:
                 if self._machine.upgrade_proposed:  # from here on, its index holds the later requests (invariant 2)
                     self._machine.upgrade_proposed = False
                     self._last_class_upgrade_index = index
+
+    def log_rules(self, voters: Collection[NodeId], rules: int) -> bool:
+        """Log the ``rules`` that the ``voters`` of a new group support, and return whether they are applied.
+
+        Every later leader then knows them, even if a voter never answers it. Call this until it returns True.
+        """
+        if self._machine.sessions.rules >= rules:
+            return True
+        for node, progress in self._raft.progress.items():
+            if node in voters and progress.rules is None:
+                progress.rules = rules
+        if self.may_propose and self._raft.log.applied == self._raft.log.last:
+            self._raft.propose(self.batch_requests([]))
+        return False
 
     def batch_requests(self, requests: list[bytes] | Fragment) -> list[bytes]:
         """Pack the requests into as few entries as the size limit allows, and return the data of each entry."""

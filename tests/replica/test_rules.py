@@ -96,7 +96,7 @@ def test_rules_wait_for_every_member_and_then_outlast_an_absent_one() -> None:
     assert restored.sessions.rules == LATEST_RULES
 
 
-def test_new_group_has_the_latest_rules_even_if_a_member_never_answers() -> None:
+def test_new_group_keeps_the_latest_rules_through_a_restart_even_if_a_member_never_answers() -> None:
     group = Group(Shop)
     leader = group.elect()
     voters = list(leader.raft.progress)
@@ -107,8 +107,18 @@ def test_new_group_has_the_latest_rules_even_if_a_member_never_answers() -> None
         replica.log_time.start()
     group.rest(3)
     assert leader.log_time.shared_rules() == 0
-    leader.log_time.initial_rules.update(dict.fromkeys(voters, LATEST_RULES))
-    assert not leader.log_time.are_rules_unknown()
+    last_index = leader.raft.log.last
+    assert not leader.proposer.log_rules(voters, LATEST_RULES)
+    group.until(lambda: leader.proposer.log_rules(voters, LATEST_RULES))
+    assert leader.raft.log.last == last_index + 1
+
+    for node in (leader.raft.id, survivor.raft.id):
+        group.kill(node)
+        group.start(node)
+        group[node].log_time.start()
+    leader = group.elect()
+    group.rest(3)
+    assert leader.raft.progress[failed.raft.id].rules is None
     assert Caller(group, leader).run(leader, "schedule", HOUR) == 1
     assert leader.machine.sessions.rules == LATEST_RULES
 

@@ -335,10 +335,9 @@ class NodeService:
         """Tell another shard which processes send no keepalives to this one (`rayraft.ray.process.shard_liveness`)."""
         return self.lifecycle.loop.report_timeouts(processes) if self.lifecycle.loop is not None else None
 
-    def note_rules(self, voters: tuple[NodeId, ...], rules: int) -> None:
-        """Learn that the initial ``voters`` support ``rules``, even if one fails before it has told the leader."""
-        known = dict.fromkeys(voters, rules)
-        self.lifecycle.running_loop().run(lambda replica: replica.log_time.initial_rules.update(known))
+    def log_rules(self, voters: tuple[NodeId, ...], rules: int) -> bool:
+        """See `Proposer.log_rules`."""
+        return bool(self.lifecycle.running_loop().run(lambda replica: replica.proposer.log_rules(voters, rules)))
 
     def campaign(self) -> None:
         """Start an election without waiting for the timeout. Do nothing if there is a leader."""

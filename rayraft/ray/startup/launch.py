@@ -40,6 +40,7 @@ from rayraft.ray.admin.actors import (
     gather,
     kill_actor,
     map_concurrently,
+    result_of,
     terminate_actor,
 )
 from rayraft.ray.admin.cluster import Cluster, Found, Origin, find_helpers
@@ -90,7 +91,8 @@ RESTART_POLL_SECONDS = 0.2
 DAMAGE_REPORT_SECONDS = 10.0
 BLANK_STATES = (NodeState.BLANK, NodeState.FORMATTED)
 AWAITED_PEERS_TIMEOUT_SECONDS = 5.0
-ANNOUNCE_RULES_SECONDS = 5.0
+LOG_RULES_SECONDS = 10.0
+LOG_RULES_POLL_SECONDS = 0.005
 _RULES_OF_EARLIER_PROTOCOLS = {16: KEY_RULES, 17: AGREEMENT_RULES}
 CallNodes = Callable[..., dict[NodeId, Any]]  # `call_nodes`, bound to a cluster
 
@@ -235,7 +237,6 @@ def finish_launch(launched: Launch) -> Cluster:
         restored = None
         if is_new:
             restored = _bootstrap(cluster, options, plan.cluster_id, reports)
-            _announce_rules(cluster, reports)
         else:
             lost = _resume(cluster, plan, reports)
             wait_until_disks_compared(cluster, reports)
@@ -243,7 +244,9 @@ def finish_launch(launched: Launch) -> Cluster:
         calls = [here[0].campaign.remote(), *(actor.note_places.remote(plan.node_locations) for actor in here)]
         gather(dict(enumerate(calls)), 5.0)  # best effort
         stuck = wait_for_leader(cluster)
-        if not is_new and stuck is None:
+        if is_new and stuck is None:
+            _log_rules(cluster, reports)
+        elif stuck is None:
             _retire_non_members(cluster, plan.unavailable_nodes)
         record_members(cluster, plan.node_locations)
     except BaseException as error:
@@ -327,11 +330,17 @@ def supported_rules(reports: Iterable[NodeReport]) -> int:
     return _RULES_OF_EARLIER_PROTOCOLS.get(protocol, LATEST_RULES)
 
 
-def _announce_rules(cluster: Cluster, reports: Mapping[NodeId, NodeReport]) -> None:
-    """A built-in class and a restored object have no initial state that records the rules."""
-    if supported_rules(reports.values()) == LATEST_RULES:
-        calls = {node: call_node(cluster.actor(node), "note_rules", tuple(reports), LATEST_RULES) for node in reports}
-        gather(calls, ANNOUNCE_RULES_SECONDS)  # the others go on without a node that has failed
+def _log_rules(cluster: Cluster, reports: Mapping[NodeId, NodeReport]) -> None:
+    """A built-in class and a restored object have no initial state that records the rules.
+
+    If this fails, the first write after the leader has heard from every node records them.
+    """
+    if supported_rules(reports.values()) < LATEST_RULES:  # earlier releases lack the operation
+        return
+    for _ in poll(LOG_RULES_SECONDS, LOG_RULES_POLL_SECONDS):
+        leader = cluster.actor(cluster.leader())
+        if result_of(call_node(leader, "log_rules", tuple(reports), LATEST_RULES), LOG_RULES_SECONDS) is True:
+            return
 
 
 def _resume(cluster: Cluster, plan: StartPlan, reports: Mapping[NodeId, NodeReport]) -> dict[NodeId, str]:

@@ -16,10 +16,11 @@ import ray
 import rayraft
 from rayraft.archive.inspection import describe_archive
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.wire.requests import KEY_RULES, LATEST_RULES
+from rayraft.machine.wire.requests import AGREEMENT_RULES, KEY_RULES, LATEST_RULES
 from rayraft.raft.types import Configuration, Entry, EntryKind
 from rayraft.ray.admin.archive import open_chain
 from rayraft.ray.discovery.names import list_groups
+from rayraft.ray.dispatch import call_node
 from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeSpec, NodeState
 from rayraft.ray.startup.initial_class import make_blank_machine
@@ -118,9 +119,16 @@ def test_initial_state_has_the_rules_that_all_nodes_support(nodes: Nodes) -> Non
 
 def test_new_group_gets_the_latest_rules_unless_a_node_is_of_the_previous_release() -> None:
     current: Any = SimpleNamespace(protocol=PROTOCOL_VERSION)
-    previous: Any = SimpleNamespace(protocol=OLDEST_PROTOCOL)
+    previous: Any = SimpleNamespace(protocol=17)
+    oldest: Any = SimpleNamespace(protocol=OLDEST_PROTOCOL)
     assert supported_rules([current, current]) == LATEST_RULES
-    assert supported_rules([current, previous]) == KEY_RULES
+    assert supported_rules([current, previous]) == AGREEMENT_RULES
+    assert supported_rules([current, previous, oldest]) == KEY_RULES
+
+
+def test_new_built_in_group_has_logged_its_rules_before_any_write(start_group: Any) -> None:
+    cluster = start_group(rayraft.KeyValue, "unwritten", nodes=1, supervise=False).cluster
+    assert ray.get(call_node(cluster.actor(1), "log_rules", (1,), LATEST_RULES)) is True  # so it had nothing to do
 
 
 def test_start_resolves_references_and_refuses_changed_arguments(start_group: Any, tmp_path: Path) -> None:
