@@ -30,6 +30,7 @@ ON_RAY = {
     "1.1.0": "571d4df/weights-snapshot",
     "1.2.0": "2293024/desk",
     "1.3.0": "4e3924d/desk",
+    "2.0.0": "4370ee6/desk",
 }
 BY_ID = {each.id: each for each in samples()}
 

@@ -16,38 +16,7 @@ from tests.releases.interface import FILE, INTERNAL, describe
 
 Interface = dict[str, Any]
 # The changelog gives the replacement of each. Empty this list when a release replaces the stored interface.
-REMOVED = [
-    "rayraft.Cluster.look_again is gone",
-    "rayraft.Cluster.protocol is gone",
-    "rayraft.Cluster.reports is gone",
-    "rayraft.Cluster.skip_command() does not take although_answered any longer",
-    "rayraft.Cluster.skip_command() does not take without_absent any longer",
-    "rayraft.Cluster.upgrade() does not take without_absent any longer",
-    "rayraft.Coordinator.removed_jobs is gone",
-    "rayraft.DiskKeyValue.scan() does not take start any longer",
-    "rayraft.DiskKeyValue.scan() takes (prefix, limit, after) without names, and took (prefix, limit, start)",
-    "rayraft.Job.give_back is gone",
-    "rayraft.KeyValue.scan() does not take start any longer",
-    "rayraft.KeyValue.scan() takes (prefix, limit, after) without names, and took (prefix, limit, start)",
-    "rayraft.Part.give_back is gone",
-    "rayraft.after_end is gone",
-    "rayraft.formerly is gone",
-    "rayraft.Progress.knows_failures is gone",
-    "rayraft.Queue.knows_failures is gone",
-    "`rayraft bench --channels` is gone",
-    "`rayraft bench --no-channels` is gone",
-    "`rayraft bench --only`: the default is sequential,links,batched,pipelined,ycsb,failover, and was "
-    "sequential,links,packed,single,workload,kills",
-    "`rayraft bench quick --only`: the default is sequential,pipelined,threads,coroutines,peers,group-size,reads,"
-    "value-size,snapshots,recovery,memory,coordination,workflows,tls,gateway,imports, and was sequential,single,"
-    "callers,coroutines,peers,nodes,reads,sizes,snapshots,recovery,memory,coordination,workflows,tls,gateway,imports",
-    "`rayraft call --in-parts` is gone",
-    "`rayraft simulate --spread` is gone",
-    "`rayraft simulate --story` is gone",
-    "`rayraft skip --although-answered` is gone",
-    "`rayraft skip --without-absent` is gone",
-    "`rayraft upgrade --without-absent` is gone",
-]
+REMOVED: list[str] = []
 
 
 def last_release() -> Interface:

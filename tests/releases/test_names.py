@@ -20,7 +20,7 @@ from tests.releases.calls import HERE
 from tests.releases.names import FILE, IMPORTED, derive, fields_of, imported_by_built_in_classes
 from tests.releases.support import Disk, Sample, samples
 
-LAST_RELEASE = "18fd0084"
+LAST_RELEASE = "4370ee69"
 NAMES = {
     "rayraft.archive.options": ["Archive"],
     "rayraft.archive.source": ["ArchiveStatus"],
