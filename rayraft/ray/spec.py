@@ -85,6 +85,7 @@ class NodeSpec:
     oldest_protocol: int = OLDEST_PROTOCOL
     cluster_id: str = ""  # the only group whose disk the node opens; empty in the specs of older versions
     object_id: str = ""  # see `Identity.object_id`
+    seed_key: str = field(default="", compare=False)  # see `Identity.seed_key`
     highest_node_id: NodeId = NO_NODE  # of the nodes known outside this node's disk, which may be older than they are
     ancestors: tuple[str, ...] = ()  # the cluster IDs of the groups that it was restored or recovered from
     launch: str = ""  # identifies the `start` that resumed the group, and must confirm its archive before any upload

@@ -252,6 +252,7 @@ def recover(plan: RecoveryPlan) -> None:
             changed = msgspec.structs.replace(
                 survivor.identity, cluster_id=new, recovered_from=old, voters=plan.configuration.voters,
                 witnesses=plan.configuration.witnesses,
+                seed_key=survivor.identity.seed_key or survivor.identity.object_id or old,
             )  # fmt: skip
             rewrite_identity(survivor.directory, changed)
         # Write the log last: once it lists only survivors as voters, a retried recovery would find nothing to do.

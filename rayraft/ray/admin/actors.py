@@ -21,6 +21,7 @@ from rayraft.ray.discovery.names import NAMESPACE, NodeKey, actor_name, host_nam
 from rayraft.ray.machines.disk_survey import directory_of
 from rayraft.ray.machines.placement import Place
 from rayraft.ray.node import node_actor_class
+from rayraft.ray.process.hash_seed import seed_variables
 from rayraft.ray.process.hosting.departures import forget_departures, record_departure
 from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.ray.process.hosting.host import Host
@@ -34,8 +35,7 @@ T = TypeVar("T")
 
 # Makes a call to a dead process fail immediately instead of after a second or two.
 FAIL_FAST_ENV = {"RAY_timeout_ms_task_wait_for_death_info": "0"}
-# A process with a custom environment starts more slowly, because Ray has no prestarted worker for it. Only nodes
-# without links need these settings, so only they get a custom environment.
+# For nodes without links.
 REMOTE_CALL_TRANSPORT_ENV = {
     **FAIL_FAST_ENV,  # lets an election start within milliseconds
     # With a node's few connections, poll wakes up faster than epoll, which cuts commit latency by 5%.
@@ -108,10 +108,11 @@ def create_actor(spec: NodeSpec) -> Any:
     The pickled class is passed in chunks. Ray would put a large argument in the object store, where it lives only as
     long as the creating process, and the actor could not restart after that. Raises NameTaken.
     """
+    variables = seed_variables([spec]) | ({} if spec.links else REMOTE_CALL_TRANSPORT_ENV)
     options = _actor_class(spec.links).options(
         name=actor_name(spec.group, spec.node_id),
         max_concurrency=8,
-        **({} if spec.links else {"runtime_env": {"env_vars": REMOTE_CALL_TRANSPORT_ENV}}),
+        runtime_env={"env_vars": variables},
         **DETACHED_OPTIONS | spec.home.options(),
     )
     with _guard_actor_creation(spec.group):
@@ -124,7 +125,8 @@ def create_host(specs: Sequence[NodeSpec]) -> dict[NodeKey, HostedNode]:
     Raises NameTaken.
     """
     name = host_name((spec.group, spec.node_id) for spec in specs)
-    options = _host_class().options(name=name, **DETACHED_OPTIONS | specs[0].home.options())
+    runtime_env = {"env_vars": seed_variables(specs)}
+    options = _host_class().options(name=name, runtime_env=runtime_env, **DETACHED_OPTIONS | specs[0].home.options())
     with _guard_actor_creation(specs[0].group):
         machine = specs[0].machine
         bare = [replace(spec, machine=b"") if spec.machine == machine else spec for spec in specs]

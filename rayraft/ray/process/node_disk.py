@@ -20,6 +20,7 @@ from rayraft.ray.machines.placement import Place
 from rayraft.ray.machines.storage_checks import check_supports_leases
 from rayraft.ray.process.backup_source import BACKUP_DIRECTORY
 from rayraft.ray.process.directory_lease import holding_leases
+from rayraft.ray.process.hash_seed import seed_key
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.startup.initial_class import (
     INITIAL_CLASS_FILE,
@@ -93,6 +94,7 @@ class NodeDisk:
             witnesses=witnesses,
             awaiting=awaiting,
             object_id=self.spec.object_id,
+            seed_key=seed_key(self.spec),
         )
 
     def change_unsealed(self, change: Callable[[Path, Identity], Identity | None]) -> None:

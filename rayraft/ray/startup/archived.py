@@ -172,7 +172,8 @@ def _set_aside(options: StartOptions, stale: list[Disk], disks: DiskSurvey) -> D
 def _with_archived_class(options: StartOptions, chain: Chain, point: RestorePoint) -> StartOptions:
     """Return options that start from the archived initial class. `start` then upgrades it as after a restart."""
     initial_class = class_to_restore(chain.content(point.base.class_name), options.spec_template.machine)
-    return options.with_template(machine=initial_class, keep_class=point.machine_version > 0)
+    seed_key = "" if is_shard(options.name) else options.ancestors[0]  # the one that the archived log ran with
+    return options.with_template(machine=initial_class, keep_class=point.machine_version > 0, seed_key=seed_key)
 
 
 def _plan_clone(options: StartOptions, url: str) -> StartOptions:

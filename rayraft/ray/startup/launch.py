@@ -70,6 +70,7 @@ from rayraft.ray.dispatch import call_node
 from rayraft.ray.machines.disk_survey import DiskKind, DiskSurvey
 from rayraft.ray.machines.installation_check import check_installed
 from rayraft.ray.machines.placement import Place
+from rayraft.ray.process.hash_seed import hash_seed
 from rayraft.ray.reports import (
     SLOW_COMMAND_TEXT,
     is_slow_command_error,
@@ -87,6 +88,7 @@ from rayraft.ray.startup.plan import StartPlan, directory_in_use_error, plan_sta
 from rayraft.ray.startup.resume_marker import mark_resuming
 
 MAX_NODES_PER_HOST = 64  # per host, because the host's actor name lists all its nodes
+MAX_NODES_WITH_ONE_STATE = 2  # a replica and a witness
 RESTART_POLL_SECONDS = 0.2
 DAMAGE_REPORT_SECONDS = 10.0
 BLANK_STATES = (NodeState.BLANK, NodeState.FORMATTED)
@@ -200,19 +202,22 @@ def _helpers_of_earlier_group(plan: StartPlan) -> list[Any]:
     return list(find_helpers(object_name_of(name)).values())
 
 
-def partition_into_hosts(specs: Iterable[NodeSpec]) -> list[list[NodeSpec]]:
+def partition_into_hosts(specs: Sequence[NodeSpec]) -> list[list[NodeSpec]]:
     """Partition nodes into actors: nodes on one machine share a host, unless they belong to the same group.
 
-    Nodes without links get their own actors.
+    Nodes without links get their own actors. A host has one hash seed, which a lone replica needs to be its own.
     """
+    sizes = Counter(spec.group for spec in specs)
     forks = "forkserver" in multiprocessing.get_all_start_methods()
-    rows: dict[tuple[Place, int], list[NodeSpec]] = {}  # keyed by machine and the node's rank in its group there
+    # Keyed by the machine, the node's rank in its group there, and the seed if that matters.
+    rows: dict[tuple[Place, int, int | None], list[NodeSpec]] = {}
     counts: Counter[tuple[Place, str]] = Counter()
     hosts = []
     for spec in specs:
         counts[spec.home, spec.group] += 1
         if forks and spec.links:
-            rows.setdefault((spec.home, counts[spec.home, spec.group]), []).append(spec)
+            seed = hash_seed(spec) if sizes[spec.group] <= MAX_NODES_WITH_ONE_STATE else None
+            rows.setdefault((spec.home, counts[spec.home, spec.group], seed), []).append(spec)
         else:
             hosts.append([spec])
     for row in rows.values():

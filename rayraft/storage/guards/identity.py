@@ -71,6 +71,7 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     recovered_from: str = ""  # the ``cluster_id`` before the last recovery from a lost majority
     object_id: str = ""  # shared by the shards of one object; empty if unknown or not a shard
     seeded: bool | None = None  # whether the initial state came from a backup or an archive; None if unknown
+    seed_key: str = ""  # with ``node_id``, it gives the node's hash seed (`rayraft.ray.process.hash_seed`)
     format: int = IDENTITY_FORMAT_VERSION
 
     @property
@@ -150,6 +151,7 @@ def create_identity(
     witnesses: tuple[NodeId, ...] = (),
     awaiting: bool = False,
     object_id: str = "",
+    seed_key: str = "",
 ) -> Identity:
     """Durably write an unsealed identity to an empty or missing ``directory``, and return it.
 
@@ -171,6 +173,7 @@ def create_identity(
         awaiting=awaiting,
         seeded=awaiting if voters else None,
         object_id=object_id,
+        seed_key=seed_key,
     )
     rewrite_identity(directory, identity)
     return identity

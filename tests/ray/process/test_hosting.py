@@ -20,6 +20,7 @@ import rayraft
 from rayraft.raft.types import NodeId
 from rayraft.ray.discovery.names import Groups, actor_names, host_name, list_groups, nodes_in_host_name
 from rayraft.ray.machines.placement import Place
+from rayraft.ray.process.hash_seed import seed_variables
 from rayraft.ray.process.hosting.departures import departed_nodes
 from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.ray.process.hosting.host import has_tombstone, write_tombstone
@@ -50,6 +51,16 @@ def test_nodes_of_one_group_never_share_a_host_actor() -> None:
     hosts = partition_into_hosts(crowded)
     assert sum(map(len, hosts)) == 600
     assert all(len({each.group for each in host}) == len(host) <= 64 for host in hosts)
+
+
+def test_lone_replicas_share_a_host_only_with_their_own_hash_seed() -> None:
+    nodes = [1, 2, 1]  # the second shard's node was replaced
+    config = Settings().replica_config(1)
+    specs = [NodeSpec(f"kv#{shard}", node, "", b"", config, object_id="kv") for shard, node in enumerate(nodes)]
+    hosts = partition_into_hosts(specs)
+    assert hosts == [[specs[0], specs[2]], [specs[1]]]
+    assert seed_variables(hosts[0]) == seed_variables([specs[0]]) != seed_variables(hosts[1])
+    assert seed_variables(specs) == {"PYTHONHASHSEED": "random"}
 
 
 def test_group_is_healthy_only_if_all_members_are_healthy_and_in_the_same_term() -> None:
