@@ -145,6 +145,12 @@ class StateMachine(Protocol):
     def restore(self, stream: BinaryIO) -> None:
         """Replace the state with the result of `save`. The disk must already be at the same entry."""
 
+    def reload_object(self, stream: BinaryIO) -> None:
+        """Like `restore`, for a snapshot of the current state. The sessions and the checksums stay in place."""
+
+    def state_roots(self) -> list[Any]:
+        """Return the user's object, and the class attributes and globals that are saved with it."""
+
     def trial_load(self, stream: BinaryIO) -> None:
         """Load a copy of the state from what `save` has just written, and discard it. Raise if that fails."""
 

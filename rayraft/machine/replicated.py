@@ -388,6 +388,15 @@ class ReplicatedMachine:
         self._has_foreign_rows = has_foreign_rows(self.rows, saved.digest_tag, self.environment)
         self.machine.reject_calls(self.archive.fenced)
 
+    def reload_object(self, stream: BinaryIO) -> None:
+        _read_preamble(stream)
+        self.machine.restore(stream)
+        self.machine.reject_calls(self.archive.fenced)
+
+    def state_roots(self) -> list[Any]:
+        instance = self.machine.instance
+        return [instance.obj, *instance.changed_variables().values()]
+
     def trial_load(self, stream: BinaryIO) -> None:
         _read_preamble(stream)
         self.machine.snapshots.trial_load(stream)

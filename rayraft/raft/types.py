@@ -91,6 +91,9 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
         """Return the voters of both halves of a joint configuration, or simply the voters."""
         return frozenset(self.voters) | frozenset(self.outgoing)
 
+    def voters_with_state(self) -> frozenset[NodeId]:
+        return self.all_voters() - frozenset(self.witnesses)
+
     def has_member(self, node: NodeId) -> bool:
         return node in self.voters or node in self.learners or node in self.outgoing or node in self.learners_next
 

@@ -180,9 +180,9 @@ class Archiving:
             self.wake_writer()
 
     def _recorded_salt_index(self) -> int:
-        """Return the index of the last nondeterministic command, or of this node's snapshot if that is older."""
-        salted_at = self._machine.observer.results.salted_at
-        return salted_at and min(salted_at, self._store.snapshot().index)
+        """Return the index of the last change that no replay repeats, or of this node's snapshot if that is older."""
+        index = max(self._machine.observer.results.salted_at, self._compaction.reloaded_index)
+        return index and min(index, self._store.snapshot().index)
 
     def release(self, answer: ReplyCallback) -> None:
         """Stop accepting commands, and reply once the archive is complete and free for another cluster."""

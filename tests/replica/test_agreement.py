@@ -287,9 +287,8 @@ def test_effect_that_no_result_shows_is_found_by_a_sample_and_saved_from_then_on
     assert group.state() == before
 
 
-@pytest.mark.parametrize("voters", [(1,), (1, 2, 3)])
-def test_pop_from_a_set_is_saved_although_all_replicas_agree(voters: tuple[NodeId, ...]) -> None:
-    group = Agreeing(voters=voters)
+def test_pop_from_a_set_is_saved_although_all_replicas_agree() -> None:
+    group = Agreeing()
     taken = [group.call("take") for _ in range(5)]
     assert group.elect().recorded_snapshot.index >= group.elect().machine.observer.results.latest.entry
     group.restart_all()

@@ -97,6 +97,7 @@ class CommandObserver:
         # Given an entry's term, returns the digest tag, or None if no sample is needed. Only a node sets this.
         self.sampling_tag: Callable[[int], str | None] | None = None
         self.is_leading: Callable[[int], bool] = lambda term: False  # in that term. Only a node sets this.
+        self.replays_sets: Callable[[int], bool] = lambda index: False  # in their order. Only a node sets this.
         self.outside_commands: set[str] = set()  # "" stands for rayraft's own, such as an upgrade with its migration
         self.results = ResultChain()
         self.samples = deque[Sample](maxlen=MAX_SAMPLES)
@@ -243,7 +244,10 @@ class CommandObserver:
         before = None if tag is None else self._digests(tag)
         with SetPopWatch() as pops:
             yield call
-        if pops.has_popped_lasting_set():
+        has_popped = pops.has_popped_lasting_set()
+        if has_popped and self.replays_sets(self._index):
+            self._counts[name] = 0  # the next call is watched too, because the group may have grown by then
+        elif has_popped:
             self.mark_nondeterministic(name, is_certain=True)
         elif tag is not None and before is not None and (after := self._digests(tag)) is not None:
             self.samples.append(Sample((self._index, self._number), tag, name, before, after))

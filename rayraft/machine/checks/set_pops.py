@@ -2,6 +2,7 @@
 
 Which item a set pops depends on the set's layout, and a snapshot does not preserve that. Replicas with the same
 history can therefore agree on an item that a replay after a restart would not choose, so comparing them is not enough.
+A lone replica continues from its loaded snapshot instead (`rayraft.replica.snapshots.compaction`).
 """
 
 from __future__ import annotations

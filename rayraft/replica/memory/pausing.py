@@ -59,6 +59,20 @@ class StateReaderThread:
             self._thread.join()
 
 
+class Unfinished:
+    """Stands for a reader for as long as ``is_running`` says so. It reads nothing, so nobody has to wait for it."""
+
+    def __init__(self, is_running: Callable[[], bool]) -> None:
+        self._is_running = is_running
+
+    def has_ended(self) -> bool:
+        return not self._is_running()
+
+    def join(self) -> None:
+        pass
+
+
+Reader = StateReaderThread | UserCall | Unfinished
 Pause = Callable[[StateReaderThread], None]  # keeps the state unchanged until the thread has ended
 
 
@@ -72,7 +86,7 @@ class ApplyPause:
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
-        self.readers: list[StateReaderThread | UserCall] = []
+        self.readers: list[Reader] = []
         self.query: UserCall | None = None  # the query that is running beside the event loop; set by `QueryRunner`
         self.is_query_limited = True  # whether `MAX_QUERY_PAUSE_SECONDS` applies to it
         self.last_applicable_index = UNBOUNDED_INDEX  # the last index that may be applied
@@ -81,7 +95,7 @@ class ApplyPause:
     def at(self, index: int, *, is_query: bool = False) -> Pause:
         return partial(self.pause_for_reader, index=index, is_query=is_query)
 
-    def pause_for_reader(self, reader: StateReaderThread | UserCall, index: int, *, is_query: bool = False) -> None:
+    def pause_for_reader(self, reader: Reader, index: int, *, is_query: bool = False) -> None:
         """Hold the state at entry ``index`` until ``reader`` has finished."""
         self.readers.append(reader)
         self.last_applicable_index = self._raft.apply_limit = index

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Sequence
+from typing import BinaryIO
 
 import rayraft.replica.snapshots.compaction_policy as policy
 from rayraft.machine.protocol import StateMachine
@@ -18,7 +19,8 @@ from rayraft.replica.disk_state import DiskState
 from rayraft.replica.faults.divergence_check import DivergenceCheck
 from rayraft.replica.faults.health import StateHealth
 from rayraft.replica.memory.heap import collect_all
-from rayraft.replica.memory.pausing import ApplyPause
+from rayraft.replica.memory.pausing import ApplyPause, Unfinished
+from rayraft.replica.snapshots.set_order import SetSearch
 from rayraft.replica.snapshots.snapshotter import RetryWithoutFork, SnapshotNotSaved, Snapshotter
 from rayraft.replica.snapshots.transfer import SnapshotSender
 from rayraft.replica.snapshots.trial_load import trial_for
@@ -51,6 +53,9 @@ class Compaction:
     8. A snapshot is recorded only if it has a leader's results (`StateHealth.matched_results`). One that a leader takes
        to impose its state (`rayraft.replica.agreement.leader`) needs no comparison.
     9. Replies wait for such a snapshot, so it is urgent (`StateReader`) and replaces a save that is not.
+    10. A loaded set has another order, and a *lone* replica, the only voter with a state, has no peer to notice that.
+       If its state holds a set, it records a snapshot only at the entry that it has applied last, and continues from
+       the loaded copy, as its replay would. It applies nothing while it saves such a state.
     """
 
     def __init__(
@@ -97,9 +102,13 @@ class Compaction:
         self._results_index = 0  # of the last results in the snapshot that is being saved or pending
         self._salt_index = 0  # likewise, of the last salt
         self._was_save_awaited = False  # by replies, when the last save began
+        self._set_search: SetSearch | None = None  # of the last save, if this node was lone
+        self._may_differ_from_replay = False  # whether it has recorded a snapshot that it did not search for sets
+        self.reloaded_index = 0  # of the last snapshot that it has continued from
         self.pinned_snapshot: SnapshotMeta | None = None  # being uploaded, so it and the log after it are kept
         self.has_work = True  # whether `compact_if_due` may have work to do
         self.last_snapshot_error = ""  # why the last snapshot could not be saved or received
+        machine.observer.replays_sets = self._replays_sets
 
     # --- notifications from the replica -------------------------------------------------------------------------------
 
@@ -140,16 +149,20 @@ class Compaction:
     def load(self, snapshot: SnapshotMeta) -> None:
         """Restore the state from the recorded ``snapshot``, and delete all other snapshots."""
         if snapshot.index:  # 0 means that there is no snapshot yet
-            state = self._snapshots.load(snapshot)
-            self._apply_pause.wait()  # for any thread that still reads the old state
-            if self._snapshots.size(snapshot) >= LARGE_SNAPSHOT_BYTES:  # do not hold both states in memory
-                self._machine.discard_state()
-                collect_all()
-            if self._disk is not None:
-                self._snapshotter.close()  # a snapshot of the old state must not be committed after the cleanup below
-                self._disk.load(snapshot)
-            self._applier.restore(state, snapshot.index)
+            self._applier.restore(self._prepare_to_load(snapshot), snapshot.index)
         self._snapshots.discard_except(snapshot)
+
+    def _prepare_to_load(self, snapshot: SnapshotMeta) -> BinaryIO:
+        """Switch the disk to ``snapshot``, and return the rest of its state."""
+        state = self._snapshots.load(snapshot)
+        self._apply_pause.wait()  # for any thread that still reads the old state
+        if self._snapshots.size(snapshot) >= LARGE_SNAPSHOT_BYTES:  # do not hold both states in memory
+            self._machine.discard_state()
+            collect_all()
+        if self._disk is not None:
+            self._snapshotter.close()  # a snapshot of the old state must not be committed after the others are deleted
+            self._disk.load(snapshot)
+        return state
 
     def restore_from_peer_snapshot(self, snapshot: SnapshotMeta) -> None:
         """Restore the state from another node's ``snapshot``. The log already covers it and is kept."""
@@ -205,7 +218,22 @@ class Compaction:
     @property
     def is_awaited_by_replies(self) -> bool:
         """Whether this node leads, and holds back its replies until it has recorded a snapshot."""
-        return self._raft.is_leader and self._machine.observer.results.salted_at > self.recorded_index
+        is_unsaved = self._machine.observer.results.salted_at > self.recorded_index
+        is_paused = self._must_reload and bool(self._apply_pause.readers)
+        return self._raft.is_leader and (is_unsaved or is_paused)
+
+    @property
+    def _must_reload(self) -> bool:
+        return self._set_search is not None and self._set_search.has_found_set
+
+    @property
+    def _is_lone(self) -> bool:
+        return self._machine.queries.has_user_class and self._raft.configuration.voters_with_state() == {self._raft.id}
+
+    def _replays_sets(self, index: int) -> bool:
+        """Return whether invariant 10 covers all replays of an entry. A restore may start from an older snapshot."""
+        voters = self._raft.log.configurations.in_effect_at(index).voters_with_state()
+        return len(voters) == 1 and self._machine.archive.attachment is None
 
     @property
     def is_snapshot_in_use(self) -> bool:
@@ -263,6 +291,11 @@ class Compaction:
         """Request a snapshot as soon as one can be taken."""
         self._snapshot_requested = self._health.halted is None
         self.has_work = True
+
+    def request_snapshot_if_left_alone(self) -> None:
+        """Make the state equal to its replay, once the group has shrunk to this node (invariant 10)."""
+        if self._may_differ_from_replay and not (self.has_work or self.last_snapshot_error) and self._is_lone:
+            self.request_snapshot()
 
     def cancel_background_save(self) -> None:
         """Stop a save that began before replies waited, since it may be queued behind other nodes (invariant 9)."""
@@ -328,7 +361,19 @@ class Compaction:
         trailing_count = policy.trailing_entry_count(self._config, self._recent_entry_sizes)
         self._first_index_to_keep = index + 1 - trailing_count
         meta = SnapshotMeta(index, term, configuration)
-        self._snapshotter.begin(meta, self._machine.save, self._apply_pause.at(index), trial_for(self._machine))
+        pause = self._apply_pause.at(index)
+        if not self._is_lone:
+            self._set_search = None
+            self._snapshotter.begin(meta, self._machine.save, pause, trial_for(self._machine))
+            return
+        if self._must_reload:  # as of the last snapshot
+            self._apply_pause.pause_for_reader(Unfinished(self._is_about_to_reload), index)
+        self._set_search = self._set_search or SetSearch(self._machine)
+        self._snapshotter.begin(meta, self._set_search.search_and_save, pause, trial_for(self._machine))
+
+    def _is_about_to_reload(self) -> bool:
+        is_waiting_for_digest = self._pending_snapshot is not None and self._divergence_check.digester.busy
+        return self._snapshotter.busy or is_waiting_for_digest
 
     def _record_snapshot_if_verified(self) -> None:
         """Record the new snapshot in the log store once it is durable and matches the other replicas' state."""
@@ -339,7 +384,9 @@ class Compaction:
                 self._last_snapshot_seconds = self._raft.now - self._snapshot_began_at
         # Without a pending snapshot, the unverified index is 0. The test then passes, but the call does nothing.
         is_imposed = self._salt_index > self.recorded_index
-        needs_comparison = bool(self._config.digest_entries) and not is_imposed
+        # A lone replica needs only the digest that it may be computing, which checks its replay.
+        is_checked = self._must_reload and not self._divergence_check.digester.busy
+        needs_comparison = bool(self._config.digest_entries) and not (is_imposed or is_checked)
         if not needs_comparison or self.unverified_snapshot_index <= self._divergence_check.verified_index:
             self._record_snapshot_and_compact()
 
@@ -360,8 +407,15 @@ class Compaction:
         self._pending_snapshot = None
         if snapshot is None or snapshot.index <= self._store.snapshot().index:
             return
+        if self._must_reload and snapshot.index < self._raft.log.applied:  # the set is new, so nothing has paused
+            self.request_snapshot()
+            return
         keep_from = min(self._first_index_to_keep, snapshot.index + 1)  # never delete what the snapshot lacks
         self._compact(snapshot, keep_from)
+        self._may_differ_from_replay = self._set_search is None
+        if self._must_reload:
+            self._machine.reload_object(self._prepare_to_load(snapshot))
+            self.reloaded_index = snapshot.index
         if not self.is_snapshot_in_use:  # otherwise a slow follower might never receive a complete snapshot
             self._snapshots.discard_except(snapshot)
         self._counters.snapshots += 1

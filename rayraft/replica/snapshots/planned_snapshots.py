@@ -76,6 +76,7 @@ class PlannedSnapshots:
         self.next_tick, self.next_deadline = now + TICK_SECONDS, FOREVER
         if self.holds_commands and now >= self._hold_until:
             self.hold_commands(0.0)
+        self._compaction.request_snapshot_if_left_alone()
         if self._idle_delay is not None:
             self._snapshot_if_idle(now, self._idle_delay)
         if self._replay_check.snapshot_goal > self._reached_goal or self._verify_at < FOREVER:

@@ -1,0 +1,44 @@
+"""Find out during a snapshot whether the state holds a set, whose order the snapshot does not preserve."""
+
+from __future__ import annotations
+
+import gc
+import mmap
+from collections.abc import Iterable
+from types import BuiltinFunctionType, FunctionType, ModuleType
+from typing import Any, BinaryIO
+
+from rayraft.machine.disk.rows import RowStore
+from rayraft.machine.protocol import StateMachine
+
+_OUTSIDE_THE_STATE = (type, FunctionType, BuiltinFunctionType, ModuleType, RowStore)
+
+
+class SetSearch:
+    """Searches the state in the child or thread that saves it, so the node does not wait for the search."""
+
+    def __init__(self, machine: StateMachine) -> None:
+        self._machine = machine
+        self._outcome = mmap.mmap(-1, 1)  # shared with a forked child
+
+    @property
+    def has_found_set(self) -> bool:
+        return bool(self._outcome[0])
+
+    def search_and_save(self, stream: BinaryIO) -> None:
+        self._outcome[0] = holds_set(self._machine.state_roots())
+        self._machine.save(stream)
+
+
+def holds_set(roots: Iterable[Any]) -> bool:
+    """Search the objects themselves, because a ``__getstate__`` may save a set as a list."""
+    seen: set[int] = set()
+    pending = list(roots)
+    while pending:
+        value = pending.pop()
+        if issubclass(type(value), (set, frozenset)):
+            return True
+        if id(value) not in seen and not issubclass(type(value), _OUTSIDE_THE_STATE):
+            seen.add(id(value))
+            pending += filter(gc.is_tracked, gc.get_referents(value))
+    return False
