@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
 
 import hypothesis
@@ -13,7 +13,7 @@ from hypothesis.strategies import SearchStrategy
 T = TypeVar("T")
 
 
-def run_each(run: Callable[[int], T], seeds: range) -> list[T]:
+def run_each(run: Callable[[int], T], seeds: Iterable[int]) -> list[T]:
     results = []
     for seed in seeds:
         try:

@@ -5,17 +5,19 @@ same `Replica` and network, with crashes, blackouts, partitions and leadership t
 
 - acknowledged results: a result that a command or a query has revealed survives every failover and replay.
 - false refusal: nodes refuse a replay only if a result could be acknowledged without a snapshot, which takes replicas
-  that agree by chance, or a lack of a second one.
+  that agree by chance, or a witness. A lone replica never does, although it reads a file and iterates over a set.
 - liveness: unless it has refused, a healed group answers again, also after a restart of all nodes.
 """
 
 from __future__ import annotations
 
 import random
+import tempfile
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Any, ClassVar
 
 from rayraft.lab.simulation.network import Network, Scheduler, links_between
@@ -45,6 +47,9 @@ RETRY_SECONDS = 1.0
 RECOVERY_ELECTION_TIMEOUTS = 60
 MANY_OUTCOMES = 1 << 60  # of a draw, so that replicas never agree by chance
 PEEKED_LINES = 3
+ADDED_ITEMS, KEPT_ITEMS = 200, 20  # of a set. A table that was once full orders them unlike a loaded one
+USER_MODULE = "simulated_user"  # code in this package would count as built in, and not be observed
+_read_as_user = eval("lambda path: path.read_text()", {"__name__": USER_MODULE})
 
 
 class ResultViolation(AssertionError):
@@ -58,10 +63,15 @@ class ResultViolation(AssertionError):
 class Journal:
     """Each command appends a line, and returns it with its position."""
 
-    draw_outside: ClassVar[Callable[[], int]]  # stands for a file or the order of a set; set for the running process
+    __module__ = USER_MODULE
+    draw_outside: ClassVar[
+        Callable[[], int]
+    ]  # stands for a source that cannot be observed; set for the running process
+    file: ClassVar[Path]
 
     def __init__(self) -> None:
         self.lines: list[tuple[str, int]] = []
+        self.items: Any = ()
 
     @command
     def note(self, name: str) -> list[tuple[int, str, int]]:
@@ -71,6 +81,24 @@ class Journal:
     @command
     def draw(self, name: str) -> list[tuple[int, str, int]]:
         self.lines.append((name, Journal.draw_outside()))
+        return self.last(1)
+
+    @command
+    def read(self, name: str) -> list[tuple[int, str, int]]:
+        self.lines.append((name, int(_read_as_user(Journal.file))))
+        return self.last(1)
+
+    @command
+    def pick(self, name: str) -> list[tuple[int, str, int]]:
+        """Take an item from a set. Integers have the same order in every process, so a seed repeats its run."""
+        if not self.items:
+            added = random.Random(name).sample(range(MANY_OUTCOMES), ADDED_ITEMS)
+            self.items = set(added)
+            for item in added[KEPT_ITEMS:]:
+                self.items.remove(item)
+        item = self.items.pop() if len(self.lines) % 2 else next(iter(self.items))
+        self.items.discard(item)
+        self.lines.append((name, item))
         return self.last(1)
 
     @query
@@ -96,9 +124,7 @@ class _Node:
             return
         simulation = self._simulation
         scheduler = simulation.scheduler
-        objects = ObjectMachine(Journal)
-        objects.has_user_class = True  # a class in this package would count as built in
-        machine = ReplicatedMachine(objects)
+        machine = ReplicatedMachine(ObjectMachine(Journal))
         machine.record_outcomes(lambda: InstalledPackages({}))
         config = simulation.plan.replica_config(self.id)
         replica = Replica(
@@ -191,8 +217,7 @@ class _Client:
         else:
             self._session = int.from_bytes(data[1:], "little")
         self._number += 1
-        method = "draw" if simulation.may_draw() else "note"
-        call = encode_call(method, (f"{self._name}, call {self._number}",), {})
+        call = encode_call(simulation.choose_command(), (f"{self._name}, call {self._number}",), {})
         self._request = encode_request(self._session, self._number, self._number - 1, [call])
         self._attempt += 1
         simulation.scheduler.after(simulation.rng.expovariate(10), partial(self._send, self._attempt))
@@ -213,8 +238,9 @@ class ResultSimulation:
         outcomes = rng.choice((2, MANY_OUTCOMES, MANY_OUTCOMES))
         Journal.draw_outside = partial(rng.randrange, outcomes)
 
-        size, witnesses = rng.choice(((3, ()), (3, ()), (3, ()), (5, ()), (5, ()), (1, ()), (3, (3,))))
-        self._may_refuse = outcomes != MANY_OUTCOMES or size == 1 or bool(witnesses)
+        size, witnesses = rng.choice(((3, ()), (3, ()), (3, ()), (5, ()), (3, (3,)), (1, ()), (1, ()), (2, (2,))))
+        self.is_lone = size - len(witnesses) == 1
+        self._may_refuse = not self.is_lone and (outcomes != MANY_OUTCOMES or bool(witnesses))
         learners = (size + 1,) if rng.random() < 0.2 else ()
         configuration = Configuration(voters=tuple(range(1, size + 1)), witnesses=witnesses, learners=learners)
         self.nodes = {node: _Node(self, node, configuration) for node in configuration.members()}
@@ -222,8 +248,11 @@ class ResultSimulation:
     def leaders(self) -> list[_Node]:
         return [node for node in self.nodes.values() if node.replica is not None and node.replica.raft.is_leader]
 
-    def may_draw(self) -> bool:
-        return self.rng.random() < self._draw_share
+    def choose_command(self) -> str:
+        """A lone replica has no peer that could reveal a draw."""
+        if self.rng.random() >= self._draw_share:
+            return "pick" if self.is_lone else "note"
+        return "read" if self.is_lone else "draw"
 
     # --- what callers hear --------------------------------------------------------------------------------------------
 
@@ -251,10 +280,14 @@ class ResultSimulation:
 
     # --- faults -------------------------------------------------------------------------------------------------------
 
+    def _change_file(self) -> None:
+        Journal.file.write_text(str(self.rng.randrange(MANY_OUTCOMES)))
+
     def _inject_fault(self) -> None:
         if self._is_healed:
             return
         rng = self.rng
+        self._change_file()
         timeout = self.plan.election_timeout
         victim = rng.choice(self.leaders() * 3 + [*self.nodes.values()])
         seconds = rng.uniform(0.1, 4) * timeout
@@ -276,6 +309,7 @@ class ResultSimulation:
     # --- the run ------------------------------------------------------------------------------------------------------
 
     def run(self) -> Counter[str]:
+        self._change_file()
         for node in self.nodes.values():
             node.start()
         self._wait_until(self._has_latest_rules, "the nodes do not learn each other's rules")
@@ -289,6 +323,7 @@ class ResultSimulation:
         for node in self.nodes.values():
             node.start()
         self._check_final_state()
+        self._change_file()
         for node in self.nodes.values():
             node.crash(loses_power=False)
             node.start()
@@ -342,4 +377,6 @@ class ResultSimulation:
 
 def simulate_nondeterminism(seed: int, seconds: float = 8.0) -> Counter[str]:
     """Run one seed, and return how often each thing happened. Raise ResultViolation if an invariant is violated."""
-    return ResultSimulation(seed, seconds).run()
+    with tempfile.TemporaryDirectory(prefix="rayraft-simulation-") as directory:
+        Journal.file = Path(directory, "outside")
+        return ResultSimulation(seed, seconds).run()
