@@ -27,6 +27,7 @@ from rayraft.sharding.manifest import (
 )
 from rayraft.sharding.operations import CommandTimer, Concurrently, Pause, Plan, ShardCommand, StartShards, Steps
 from rayraft.sharding.transfer import INDEX_BATCH_KEYS, Transfer, stage_fragments
+from rayraft.sharding.trimming import trim_shards
 
 FIRST_MOVE_HASH_SLOTS: Final = 8
 # The target for the shards' work on one move, unless a command's latency is longer: callers wait that long anyway.
@@ -163,9 +164,7 @@ def reshard_concurrently(
                 continue  # another process is also executing this plan
         is_whole_shard = has_strays and move.source not in table.owner_of_slots()
         keys_mark = keys_marks.get((move.source, move.target), b"")
-        transfer = Transfer(
-            move, timer, readiness[move.target].expendable, allows_strays=is_whole_shard, keys_mark=keys_mark
-        )
+        transfer = Transfer(move, timer, allows_strays=is_whole_shard, keys_mark=keys_mark)
         table = yield from _run_transfer(transfer, table, initial_shards)
         keys_marks[move.source, move.target] = transfer.keys_mark
         failures = 0 if transfer.reason is None else failures + 1
@@ -271,7 +270,11 @@ def _prepare(shards: range, latency: float) -> Steps[dict[int, Readiness]]:
         unindexed = [
             number for number, result in zip(unindexed, results, strict=True) if not decode_readiness(result).is_indexed
         ]
-    results = yield Concurrently([ShardCommand(number, PREPARE_RESHARD, (keys, True)) for number in shards])
+    finish = Concurrently([ShardCommand(number, PREPARE_RESHARD, (keys, True)) for number in shards])
+    results = yield finish
+    if any(decode_readiness(result).misplaced for result in results):
+        yield from trim_shards(shards, again=True)
+        results = yield finish
     return {number: decode_readiness(result) for number, result in zip(shards, results, strict=True)}
 
 

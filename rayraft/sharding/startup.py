@@ -41,6 +41,7 @@ from rayraft.sharding.manifest import (
 )
 from rayraft.sharding.operations import Plan, ShardCommand
 from rayraft.sharding.resharding import decode_stored_table
+from rayraft.sharding.trimming import trim_new_shards, trim_shards
 
 MAX_ALIGNMENT_ROUNDS: Final = 10  # shards that change in every round are being resharded, which needs them to agree
 
@@ -181,9 +182,12 @@ def _create_or_resume(request: StartRequest, first: OpenedShard, initial_shards:
         yield from _verify_shards(stuck, first, initial_shards)
     yield from _check_alignment(table, initial_shards)
     is_unfinished = manifest is not None and manifest.phase is not Phase.COMPLETE
+    if manifest is not None and manifest.phase is Phase.CREATING:
+        yield from trim_new_shards(len(table.joined))
     # An object that is known to be whole can serve, and be migrated later.
     with contextlib.suppress(*() if is_unfinished else (ArchiveUnavailable, CommandTimeout, NoQuorum)):
         yield from ensure_manifest(initial_shards, request.new_id)
+        yield from trim_shards(range(len(table.joined)))
     yield AssignLeaders(of_all=is_unfinished)
     yield ReconcileClass()
     if is_unfinished:
@@ -249,6 +253,7 @@ def _restore(request: StartRequest, initial_shards: int) -> Plan[None]:
     manifest = yield from ensure_manifest(initial_shards, request.new_id)
     while manifest.phase is Phase.RESTORING and not manifest.restore_to:
         manifest = yield from swap_manifest(manifest, restore_to=request.shards or table.groups)
+    yield from trim_shards(numbers)
     yield AssignLeaders(of_all=True)
     yield ReconcileClass()
     yield from _finish(None if table.settled and table.groups == request.shards else request.shards)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -41,22 +40,12 @@ DELETE_BATCH_ROWS, DELETE_BATCH_BYTES = 2_000, 8 << 20
 class Transfer:
     """Drives a move from whichever phase it is in. Other processes may drive it at the same time."""
 
-    def __init__(
-        self,
-        move: Move,
-        timer: CommandTimer,
-        expendable: Iterable[tuple[int, bytes]] = (),
-        *,
-        allows_strays: bool = False,
-        keys_mark: bytes = b"",
-    ) -> None:
-        """``expendable`` is from the target's `Readiness`. ``allows_strays`` is for a move that takes a whole shard.
+    def __init__(self, move: Move, timer: CommandTimer, *, allows_strays: bool = False, keys_mark: bytes = b"") -> None:
+        """``allows_strays`` is for a move that takes a whole shard.
 
         ``keys_mark`` is that of the last move between the same shards.
         """
         self._move, self._timer, self._allows_strays = move, timer, allows_strays
-        slots = set(move.slots)
-        self._expendable = [row for slot, row in expendable if slot in slots]
         self.size = self.rows = self.compared_rows = 0  # what this process has copied, and what finding that cost
         self.keys_mark = keys_mark  # stands for the source's idempotency keys of all slots, once the target has them
         self.idempotency_keys = 0  # in the source, which searches them all for each move
@@ -136,7 +125,7 @@ class Transfer:
             self.reloads |= page.get("reloads", False)
             self.idempotency_keys = page.get("keys", 0)
             checksum, rest = yield from self._stage(page["data"])
-            target = yield from self._step(move.target, STORE_PAGE, move.slots, checksum, rest, self._expendable)
+            target = yield from self._step(move.target, STORE_PAGE, move.slots, checksum, rest, [])
             if target.class_id != source.class_id:
                 raise BadCall(
                     f"shard {move.source} runs {source.class_id}, but shard {move.target} runs {target.class_id}. "

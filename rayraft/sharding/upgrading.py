@@ -26,6 +26,7 @@ from rayraft.sharding.manifest import (
     swap_manifest,
 )
 from rayraft.sharding.operations import Plan
+from rayraft.sharding.trimming import trim_shards
 
 
 class ClassCode(NamedTuple):
@@ -180,6 +181,8 @@ def _roll_out(shards: Sequence[ShardClass], packed: bytes, *, is_committed: bool
             raise UpgradeFailed(f"another client has replaced class version {rollout.version} meanwhile") from None
         yield from _record_outcome(rollout.version, str(error))
         raise _unfinished_error(rollout.version, str(error)) from None
+    if not rollout.is_repair:  # a repaired shard may get stuck on its next command, and then answers no query
+        yield from trim_shards(range(len(shards)))
     yield from _record_outcome(rollout.version)
     return rollout.version
 

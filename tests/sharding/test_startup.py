@@ -80,7 +80,7 @@ class Store(Shards):
         if is_listed and not self._backup:
             raise LostDisk(f"shard {number} is missing")
         self.is_seeded = bool(self._backup)
-        self.machines.append(restored(Diary, self._backup[number]) if self._backup else ObjectMachine(Diary))
+        self.machines.append(restored(self.cls, self._backup[number]) if self._backup else ObjectMachine(self.cls))
         return OpenedShard(not self.is_seeded, self.is_seeded)
 
 

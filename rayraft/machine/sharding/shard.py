@@ -91,6 +91,7 @@ class Shard:
         "row_index",
         "stray_write",
         "table",
+        "trimmed_version",
         "unmerged",
         "vacant_since",
     )
@@ -116,6 +117,8 @@ class Shard:
         # The table version at which it was seeded or drained; 0 once it serves keys.
         self.vacant_since: int = stored.get("vacant", 0)
         self.unmerged: dict[int, bytes] = stored.get("unmerged", {})  # the attributes of drained shards, by move
+        # The class version at which it last dropped the other shards' initial rows, if it ever has.
+        self.trimmed_version: int | None = stored.get("trimmed")
         # For the moves of older versions (`rayraft.machine.sharding.commands`).
         self.last_export = ExportedSlotData(*stored["left"]) if "left" in stored else None
         self.index: SlotIndex | None = None
@@ -127,6 +130,8 @@ class Shard:
             state["left"] = tuple(self.last_export)
         if self.move is not None:
             state["move"] = msgspec.structs.asdict(self.move)
+        if self.trimmed_version is not None:
+            state["trimmed"] = self.trimmed_version
         optional: dict[str, Any] = {"table": self.table, "fragments": self.fragments, "stray": self.stray_write}
         optional |= {"request": self.request, "holds": self.holds}
         return state | {name: value for name, value in optional.items() if value}

@@ -134,8 +134,6 @@ class Bootstrap:
         def prepare(directory: Path, identity: Identity) -> None:
             assert machine is not None
             initial_state.discard(directory)
-            if constructs:
-                machine.services.initial_rows = machine.instance.initial_rows()
             if constructs or identity.node_id in identity.witnesses:
                 state = ReplicatedMachine(machine)
                 state.sessions.rules = rules

@@ -21,8 +21,10 @@ from rayraft.machine.sharding.attributes.copies import MISSING, dump_without_row
 from rayraft.machine.sharding.attributes.drafts import Draft, advice, draft_for
 from rayraft.machine.sharding.attributes.initial import class_values
 from rayraft.machine.sharding.attributes.inspection import ShardInspector, naming_errors
+from rayraft.machine.sharding.attributes.trimming import FIND_COPIES, Trimmer
 from rayraft.machine.sharding.by_key import declared_attributes
 from rayraft.machine.sharding.moves.commands import READ_PAGE, Mover
+from rayraft.machine.sharding.moves.partitions import count_keys
 from rayraft.machine.sharding.moves.state import MOVED, RECEIVED, SENDING
 
 # Queries.
@@ -30,7 +32,7 @@ SURVEY_ATTRIBUTES: Final = "__rayraft_survey_attributes__"
 READ_SEED: Final = "__rayraft_read_seed__"
 READ_ATTRIBUTES: Final = "__rayraft_read_attributes__"
 SEARCH_FOR_SHARING: Final = "__rayraft_search_for_sharing__"
-RESHARD_QUERIES: Final = {SURVEY_ATTRIBUTES, READ_SEED, READ_ATTRIBUTES, SEARCH_FOR_SHARING, READ_PAGE}
+RESHARD_QUERIES: Final = {SURVEY_ATTRIBUTES, READ_SEED, READ_ATTRIBUTES, SEARCH_FOR_SHARING, READ_PAGE, FIND_COPIES}
 # Commands. Logs contain these names.
 SEED_SHARD: Final = "__rayraft_seed_shard__"
 VACATE_SHARD: Final = "__rayraft_vacate_shard__"
@@ -90,17 +92,20 @@ class AttributeCommands:
 
     def __init__(self, instance: Instance, mover: Mover, inspector: ShardInspector) -> None:
         self._instance, self._mover, self._inspector = instance, mover, inspector
+        trimmer = Trimmer(instance, mover)
         self.queries: dict[str, Callable[..., Any]] = {
             SURVEY_ATTRIBUTES: self.survey,
             READ_SEED: self.read_seed,
             READ_ATTRIBUTES: self.read_attributes,
             SEARCH_FOR_SHARING: inspector.search_for_sharing,
+            **trimmer.queries,
         }
         self.commands: dict[str, Callable[..., Any]] = {
             SEED_SHARD: self.seed,
             VACATE_SHARD: self.vacate,
             STAGE_ATTRIBUTES: self.stage,
             MERGE_ATTRIBUTES: self.merge,
+            **trimmer.commands,
         }
 
     # --- queries ------------------------------------------------------------------------------------------------------
@@ -114,8 +119,9 @@ class AttributeCommands:
             changes = self._inspector.changes()
             if survey.has_keys or (shard.last_move and not shard.vacant_since):
                 self._add_changes(survey, changes)
-            else:  # hidden data matches no other shard's, so that it gets replaced
-                survey.digests = _digests(changes.values) | dict.fromkeys(changes.hidden, b"")
+            else:  # hidden data and initial rows match no other shard's, so that they get replaced
+                rows = ["rows"] if count_keys(self._instance.obj) else []
+                survey.digests = _digests(changes.values) | dict.fromkeys([*changes.hidden, *rows], b"")
         return msgspec.msgpack.encode(survey)
 
     def _survey_of_class(self) -> AttributeSurvey:

@@ -15,7 +15,6 @@ from operator import not_
 from typing import Any, Final, NamedTuple, Protocol
 from zlib import crc32
 
-import cloudpickle
 import msgspec
 
 from rayraft.errors import BadCall, BadConfiguration, ClassNotLoadable, UpgradeFailed
@@ -51,13 +50,7 @@ from rayraft.machine.sharding.moves.state import (
     MoveState,
     Tally,
 )
-from rayraft.machine.sharding.moves.strays import (
-    KEY_ADVICE,
-    MAX_INITIAL_ROWS,
-    StrayWrite,
-    is_initial_row,
-    is_resolved,
-)
+from rayraft.machine.sharding.moves.strays import KEY_ADVICE, StrayWrite, is_resolved
 from rayraft.machine.sharding.routes import HASH_SLOT_COUNT, Route
 from rayraft.machine.sharding.shard import Shard
 from rayraft.machine.wire.requests import KEY_RULES, SUBCLASS_RULES
@@ -97,7 +90,7 @@ class Readiness(msgspec.Struct):
     is_indexed: bool
     stray: str = ""  # describes a stray write
     misplaced: str = ""  # describes a row that the shard does not own
-    expendable: list[tuple[int, bytes]] = []  # unowned `row_digest`: the slot, and the pickled attribute and key
+    expendable: list[tuple[int, bytes]] = []  # always empty; it stays so that old logs replay to the same results
 
 
 decode_readiness = msgspec.msgpack.Decoder(Readiness).decode
@@ -233,17 +226,8 @@ class Mover:
             return Readiness(self._index().is_built(obj))
         shard.is_resharding = True
         unowned = compress(range(HASH_SLOT_COUNT), map(not_, shard.owned_slots or ()))
-        rows = self._view({NO_SLOT, *unowned} - (shard.move.slots if shard.move else set())).keys(MAX_INITIAL_ROWS + 1)
-        initial = set(self._initial_rows() if rows else ())
-        for name, key in rows:
-            if (
-                slot_for_row(key) == NO_SLOT
-                or not initial
-                or not is_initial_row(name, getattr(obj, name), key, initial)
-            ):
-                return Readiness(True, self._stray_reason(), self._misplaced_reason(name, key))
-        expendable = [(slot_for_row(key), cloudpickle.dumps((name, key))) for name, key in rows]
-        return Readiness(True, self._stray_reason(), "", expendable)
+        rows = self._view({NO_SLOT, *unowned} - (shard.move.slots if shard.move else set())).keys(1)
+        return Readiness(True, self._stray_reason(), self._misplaced_reason(*rows[0]) if rows else "")
 
     def delete_rows(self, number: int, count: int) -> MoveStatus:
         """Delete up to ``count`` more rows on disk that the other shard now has, or still has."""
@@ -265,9 +249,9 @@ class Mover:
             count -= len(keys)
         if not view.disk_usage()[0]:
             self._finish(move, MOVED if move.phase == DELETING else ABORTED, serves=False)
-            self._try_reload(has_changed=True)  # the move is decided, so it must end
+            self.try_reload(has_changed=True)  # the move is decided, so it must end
 
-    def _try_reload(self, *, has_changed: bool) -> None:
+    def try_reload(self, *, has_changed: bool) -> None:
         self._reload_error = ""
         try:
             self._reloader.reload(self._object, has_changed=has_changed)
@@ -341,7 +325,7 @@ class Mover:
             if self._timers_block_move():
                 self._abort(move, self._timers_reason())
             else:
-                self._try_reload(has_changed=False)  # ``__getstate__`` may add buffered writes to the rows
+                self.try_reload(has_changed=False)  # ``__getstate__`` may add buffered writes to the rows
         elif shard.last_export is not None and shard.last_export.move_number == number:
             return MoveStatus(LEGACY)
         return self._status(self._move(number))
@@ -435,7 +419,7 @@ class Mover:
     def store_page(
         self, number: int, slots: list[int], checksum: int, last_fragment: bytes, expendable: list[bytes]
     ) -> MoveStatus:
-        """Store a page if it is the next one. ``expendable`` lists rows in ``slots`` that may be dropped first."""
+        """Store a page if it is the next one. In old logs, ``expendable`` lists rows in ``slots`` to drop first."""
         shard = self._shard
         data = shard.take_fragments(checksum) + last_fragment
         if shard.begin_move(number):

@@ -65,7 +65,7 @@ def _is_plain(key: Any) -> bool:
 
 
 def initial_row_digests(obj: Any) -> list[bytes]:
-    """Identify the rows that ``__init__`` has created. Every shard starts with them, so unowned ones are expendable."""
+    """Identify the rows that ``__init__`` has created. Every shard starts with them."""
     digests: list[bytes] = []
     with suppress(Exception):  # `reshard` reports invalid attributes, and rows that are missing here
         for name, container in containers_of(obj).items():
