@@ -150,7 +150,7 @@ class ObjectMachine:
         # The parts that act on the instance.
         self.reloader = ObjectReloader(instance.roll_back_to)
         inspector = ShardInspector(instance)
-        self.mover = Mover(self.services, self.rows, instance.initial_rows, self.reloader, inspector)
+        self.mover = Mover(self.services, self.rows, self.reloader, inspector)
         self.attributes = AttributeCommands(instance, self.mover, inspector)
         self.upgrades = Upgrades(instance, self.mover)
         self.timer_calls = TimerCalls(instance, self.mover, self._record_timer_error)

@@ -209,10 +209,15 @@ class Seeded:
     def get(self, key: str) -> bytes:
         return self.rows[key]
 
+    @rayraft.query(merge=sum)
+    def count(self) -> int:
+        return len(self.rows)
+
 
 @pytest.mark.cluster
-def test_restarted_shards_recognize_their_initial_rows(start_group: Any) -> None:
+def test_each_initial_row_is_in_one_shard(start_group: Any) -> None:
     group = start_group(Seeded, "seeded", nodes=1, shards=2)
+    assert group.count() == 20
     rows = {key: group.get(key) for key in Seeded().rows}
     group.cluster.shutdown()
     group = start_group(Seeded, "seeded", nodes=1, shards=2)

@@ -129,16 +129,8 @@ class Mover:
     4. The target issues its receipt only once it has rebuilt the attributes outside the state for the received rows.
     """
 
-    def __init__(
-        self,
-        services: Services,
-        rows: RowStore,
-        initial_rows: Callable[[], list[bytes]],
-        reloader: Reloader,
-        inspector: Inspector,
-    ) -> None:
-        self._inspector = inspector
-        self._services, self._rows, self._initial_rows, self._reloader = services, rows, initial_rows, reloader
+    def __init__(self, services: Services, rows: RowStore, reloader: Reloader, inspector: Inspector) -> None:
+        self._services, self._rows, self._reloader, self._inspector = services, rows, reloader, inspector
         self._reload_error = ""  # from the source's last reload on this node
         self._confirmed_move: MoveState | None = None  # spares a second operator's page another reload
         self._object: Any = None
