@@ -22,8 +22,9 @@ class ExecutionRecord(msgspec.Struct, frozen=True, array_like=True):
     after: int
     last: int
     outcomes: dict[int, int]  # by index, without those that are `NO_ERRORS`
-    versions: dict[str, str] | None = None  # the leader's `InstalledPackages`, in the first record of its term
+    versions: dict[str, str] | None = None  # the leader's inputs, in the first record of a term or a class version
     agreed: tuple[int, int, int] | None = None  # the `Checksum` of the results that callers have been given
+    time_zone: str = ""  # the group's, or the leader's if the group has none yet, in the first record of a term
 
 
 class OutcomeRecorder:

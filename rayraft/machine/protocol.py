@@ -80,6 +80,10 @@ class StateMachine(Protocol):
         """The latest log time in ms, which is the same on every replica."""
 
     @property
+    def inputs(self) -> InstalledPackages | None:
+        """The ``environment``, and the values that the class's modules computed when they were imported."""
+
+    @property
     def has_bulk_commands(self) -> bool:
         """Whether a small command may do work for every item of the state, and is known to terminate."""
 

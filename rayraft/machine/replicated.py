@@ -11,9 +11,11 @@ from typing import Any, BinaryIO
 import msgspec
 
 from rayraft.formats.reload_triggers import triggers_to_log
+from rayraft.machine.ambient.time_zone import use_zone
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.archive_state import ArchiveState, Attach, decode_control
 from rayraft.machine.calls import as_pickled_results, encode_call, encode_tracebacks, encode_warnings, view_if_large
+from rayraft.machine.checks.import_values import import_values
 from rayraft.machine.checks.packages import InstalledPackages, UsedPackages
 from rayraft.machine.checks.results import Checksum
 from rayraft.machine.code.modules import DISK_KEYVALUE_MODULE, KEYVALUE_MODULE
@@ -90,6 +92,7 @@ class ReplicatedMachine:
     __slots__ = (
         "_commands",
         "_has_foreign_rows",
+        "_inputs",
         "_package_changes",
         "_read_environment",
         "_used_packages",
@@ -125,7 +128,8 @@ class ReplicatedMachine:
         self.recorder: OutcomeRecorder | None = None
         self._read_environment: Callable[[], InstalledPackages] | None = None  # set until recording starts
         self.leader_versions: tuple[int, dict[str, str]] | None = None  # a term, and its leader's package versions
-        # By package, how ``environment`` differs from those versions. None until `changed_packages` computes it.
+        self._inputs: tuple[object, InstalledPackages] | None = None  # `inputs`, after what it was computed from
+        # By package, how `inputs` differs from those versions. None until `changed_packages` computes it.
         self._package_changes: dict[str, str] | None = None
 
     @property
@@ -148,21 +152,37 @@ class ReplicatedMachine:
             self._used_packages = UsedPackages()
             self.recorder = self.machine.recorder = OutcomeRecorder()
 
+    @property
+    def inputs(self) -> InstalledPackages | None:
+        """The ``environment``, in which each of the class's `import_values` counts as one more package."""
+        if self.environment is None:
+            return None
+        key = self.environment, self.machine.version
+        if self._inputs is None or self._inputs[0] != key:
+            versions = {**self.environment.versions, **import_values(self.machine.instance)}
+            self._inputs = key, InstalledPackages(versions)
+            self._package_changes = None
+        return self._inputs[1]
+
     def changed_packages(self, term: int) -> str:
-        """Describe the packages that the class uses whose versions differ from those of the leader of ``term``.
+        """Describe the `inputs` that the class uses whose versions differ from those of the leader of ``term``.
 
         Return an empty string if there are none, or if that leader's versions are unknown.
         """
-        if self.environment is None or self.leader_versions is None:
+        inputs = self.inputs
+        if inputs is None or self.leader_versions is None:
             return ""
         leader_term, versions = self.leader_versions
         if leader_term != term:
             return ""
         if self._package_changes is None:
-            self._package_changes = self.environment.changes_since(versions)
+            self._package_changes = inputs.changes_since(versions)
         if not self._package_changes:
             return ""
-        used = self.used_packages()
+        assert self.environment is not None
+        # A leader with another version of the class, or of rayraft, has not logged this node's values.
+        logged_values = (inputs.versions.keys() - self.environment.versions.keys()) & versions.keys()
+        used = self.used_packages() | logged_values
         return ", ".join(change for package, change in self._package_changes.items() if package in used)
 
     def used_packages(self) -> set[str]:
@@ -236,6 +256,9 @@ class ReplicatedMachine:
             if record.versions is not None:
                 self.leader_versions = (entry.term, record.versions)
                 self._package_changes = None
+            if record.time_zone:
+                self.services.time_zone = record.time_zone
+                use_zone(record.time_zone)
         if self.machine.has_user_class:
             self.observer.begin_entry(entry.index, entry.term)
 
@@ -386,6 +409,8 @@ class ReplicatedMachine:
         self.observer.load(saved.observer)
         self._start_recording()  # the class may now be a user's; this sets the ``environment`` for the next line
         self._has_foreign_rows = has_foreign_rows(self.rows, saved.digest_tag, self.environment)
+        if self.environment is not None:  # the process is a node's own
+            use_zone(self.services.time_zone)
         self.machine.reject_calls(self.archive.fenced)
 
     def reload_object(self, stream: BinaryIO) -> None:

@@ -92,6 +92,7 @@ class NodeSpec:
     found_nodes: tuple[NodeId, ...] = ()  # the nodes that this `start` launched on live machines; see `ColdStart`
     start_timeout_s: float = 0.0  # how long to wait for them
     replaces_learner: bool = field(default=False, compare=False)  # ``replaces`` is a learner, so this node stays one
+    time_zone: str = field(default="", compare=False)  # of the node whose spec this copies, which a new shard keeps
 
 
 @between_versions

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import functools
 import importlib.metadata
+import io
 import logging
 import os
 import socket
 import sqlite3
 import subprocess
 import sys
+import tempfile
+import time
 import traceback
 import warnings
 import zoneinfo
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
@@ -22,11 +25,17 @@ from typing import Any
 import pytest
 
 import rayraft
+from rayraft.machine.ambient import time_zone
 from rayraft.machine.calls import encode_call
+from rayraft.machine.checks.packages import InstalledPackages
 from rayraft.machine.code.classes import pack_class
-from rayraft.machine.objects import UPGRADE_COMMAND
+from rayraft.machine.code.modules import Overlay, Source
+from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
+from rayraft.machine.pickling.recursion import save_to_bytes
+from rayraft.machine.pickling.unpickling import ShippedClasses
+from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.types import NodeId
-from tests.replica.test_agreement import Agreeing
+from tests.replica.test_agreement import Agreeing, refusals
 
 SIZES = pytest.mark.parametrize("voters", [(1,), (1, 2, 3)], ids=["one", "three"])
 
@@ -198,7 +207,7 @@ def test_later_calls_that_use_a_cached_file_are_saved(upload: Path) -> None:
 
 
 @SIZES
-@pytest.mark.parametrize("is_deleted", [False], ids=["changed"])
+@pytest.mark.parametrize("is_deleted", [False, True], ids=["changed", "deleted"])
 def test_call_that_a_crash_left_unanswered_runs_again_and_is_saved(
     is_deleted: bool, voters: tuple[NodeId, ...], upload: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -214,3 +223,127 @@ def test_call_that_a_crash_left_unanswered_runs_again_and_is_saved(
         group.restart_all()
         assert group.state() == ([] if is_deleted else ["second"])
         upload.write_text("third")
+
+
+# --- time zones -------------------------------------------------------------------------------------------------------
+
+
+class Calendar:
+    def __init__(self) -> None:
+        self.hours: list[int] = []
+
+    @rayraft.command
+    def add(self, timestamp: int) -> None:
+        self.hours.append(time.localtime(timestamp).tm_hour)
+
+    @rayraft.query
+    def state(self) -> list[int]:
+        return self.hours
+
+
+@pytest.fixture
+def set_zone(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], None]]:
+    def set_zone(name: str) -> None:
+        monkeypatch.setenv("TZ", name)
+        time.tzset()
+
+    yield set_zone
+    monkeypatch.undo()
+    time.tzset()
+
+
+@pytest.mark.parametrize("source", ["log", "snapshot", "backup"])
+@pytest.mark.parametrize("zone", ["Asia/Tokyo", "JST-9", ":/usr/share/zoneinfo/Asia/Tokyo"])
+def test_group_keeps_its_time_zone(zone: str, source: str, set_zone: Callable[[str], None]) -> None:
+    set_zone(zone)
+    group = Agreeing(Calendar, voters=(1,))
+    group.call("add", 0)
+    backup = save_to_bytes(group.elect().machine.backup_view())
+    if source == "snapshot":
+        group.elect().compaction.request_snapshot()
+        group.until(lambda: group.snapshot_count)
+    set_zone("America/New_York")
+    if source == "backup":
+        group = Agreeing(Calendar, voters=(1,))
+        group.elect().machine.restore(io.BytesIO(backup))
+        assert time.localtime(0).tm_hour == 9
+    else:
+        group.restart_all()
+        group.call("add", 3600)
+        assert group.state() == [9, 10]
+
+
+def test_machine_without_the_zones_file_uses_its_rule(
+    set_zone: Callable[[str], None], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    set_zone("Asia/Tokyo")
+    zone = time_zone.local_zone()
+    set_zone("UTC0")
+    monkeypatch.setattr(time_zone, "ZONE_DIRECTORY", tmp_path)
+    time_zone.use_zone(zone)
+    assert os.environ["TZ"] == "JST-9"
+
+
+# --- values from the time of an import --------------------------------------------------------------------------------
+
+SHOP = """
+import logging, os, random, re, threading
+import rayraft
+
+LOG, LOCK, RNG, WORD = logging.getLogger(__name__), threading.Lock(), random.Random(), re.compile("a")
+HERE = os.path.dirname(__file__)
+ACTIONS = {"double": lambda value: 2 * value}
+RATE = int(os.environ["SHOP_RATE"])
+UNUSED = os.environ["SHOP_UNUSED"]
+
+class Shop:
+    FEE = int(os.environ["SHOP_FEE"])
+
+    def __init__(self):
+        self.total = 0
+
+    @rayraft.command
+    def add(self, amount):
+        assert LOG and LOCK and RNG and WORD and HERE and ACTIONS
+        self.total += amount * RATE + self.FEE
+
+    @rayraft.query
+    def state(self):
+        return self.total, UNUSED
+"""
+
+
+class Shops(Agreeing):
+    """Each node imports the module again, from a directory of its own."""
+
+    def __init__(self, root: Path, **settings: Any) -> None:
+        self.root = root
+        super().__init__(voters=(1,), **settings)
+
+    def make_machine(self, node: NodeId) -> ReplicatedMachine:
+        directory = tempfile.mkdtemp(dir=self.root)
+        sys.path.append(directory)
+        overlay = Overlay({"import_shop": Source(SHOP, f"{directory}/import_shop.py", package=False)})
+        cls = overlay.import_module("import_shop").Shop
+        machine = ReplicatedMachine(ObjectMachine(cls, names=ShippedClasses({}, overlay)))
+        machine.record_outcomes(lambda: InstalledPackages({}))
+        return machine
+
+
+@pytest.mark.parametrize("variable", ["RATE", "FEE", "UNUSED"])
+def test_replay_with_another_import_time_value_is_refused(
+    variable: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    for name in ("RATE", "FEE", "UNUSED"):
+        monkeypatch.setenv(f"SHOP_{name}", "1")
+    group = Shops(tmp_path)
+    group.call("add", 5)
+    monkeypatch.setenv(f"SHOP_{variable}", "2")
+    group.restart_all()
+    if variable != "UNUSED":
+        group.until(lambda: refusals(group))
+        assert f"{variable} in class version 0" in refusals(group)[0]
+        monkeypatch.setenv(f"SHOP_{variable}", "1")
+        group.restart_all()
+    assert group.state()[0] == 6

@@ -18,6 +18,7 @@ from rayraft.machine.ambient.callers import is_in_current_command, is_users_read
 from rayraft.machine.ambient.entry_clock import NS_PER_MS, Reading
 from rayraft.machine.api.apply_context import APPLY_CONTEXT, CONSTRUCTOR
 from rayraft.machine.api.context import QUERY_TIME, now, wall_time
+from rayraft.machine.wire.requests import RECOVERY_RULES
 from rayraft.util.redirect import Function, redirect, redirect_class_method
 
 NS_PER_SECOND = 1_000_000_000
@@ -39,6 +40,8 @@ def redirect_clocks() -> None:
     for name in _DURATION_CLOCKS:
         _redirect(_TIME[name], lambda original: _monotonic_ns() / NS_PER_SECOND)
         _redirect(_TIME[f"{name}_ns"], lambda original: _monotonic_ns())
+    _redirect(_TIME["clock_gettime"], partial(_read_clock, lambda ns: ns / NS_PER_SECOND))
+    _redirect(_TIME["clock_gettime_ns"], partial(_read_clock, int))
     for name in ("ctime", "gmtime", "localtime"):
         _redirect(_TIME[name], _convert_seconds)
     _redirect(_TIME["asctime"], partial(_format_time, 0))
@@ -105,6 +108,13 @@ def _query_log_time_ns() -> int:
 
 
 # --- the functions that read them -------------------------------------------------------------------------------------
+
+
+def _read_clock(convert: Callable[[int], float], original: Function, clock: int, /) -> Any:
+    real = original(clock)  # raises the usual errors
+    if is_in_current_command() and APPLY_CONTEXT.rules < RECOVERY_RULES:  # a reading would advance the entry's clock
+        return real
+    return convert(wall_ns() if clock == time.CLOCK_REALTIME else _monotonic_ns())
 
 
 def _convert_seconds(original: Function, seconds: float | None = None, /) -> Any:

@@ -15,6 +15,7 @@ from typing import Any
 from weakref import WeakSet
 
 from rayraft.machine.ambient.callers import is_users_access
+from rayraft.machine.ambient.time_zone import LOCAL_ZONE_FILE, ZONE_DIRECTORY
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.code.modules import is_installed_file
 
@@ -31,7 +32,7 @@ _EVENTS = frozenset(
         *("subprocess.Popen", "os.fork", "os.forkpty", "os.kill", "os.posix_spawn", "os.system"),
     }
 )
-_CONSTANT_PATHS = (os.devnull, "/etc/localtime", "/etc/timezone", *zoneinfo.TZPATH)
+_CONSTANT_PATHS = (os.devnull, LOCAL_ZONE_FILE, "/etc/timezone", ZONE_DIRECTORY, *zoneinfo.TZPATH)
 _helpers = WeakSet[threading.Thread]()  # the threads that commands have started, which a pool keeps for later ones
 
 

@@ -18,6 +18,7 @@ from rayraft.machine.ambient.clocks import wall_ns
 from rayraft.machine.ambient.entry_clock import NS_PER_MS
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.pickling.global_generators import GlobalGenerators
+from rayraft.machine.wire.requests import RECOVERY_RULES
 from rayraft.util.redirect import Function, redirect
 
 _SEED_BITS = 256
@@ -31,6 +32,8 @@ _OS, _RANDOM, _UUID = dict(vars(os)), dict(vars(random)), dict(vars(uuid))
 
 def redirect_random_sources() -> None:
     _redirect(_OS["urandom"], _urandom)
+    if "getrandom" in _OS:  # only Linux has it
+        _redirect(_OS["getrandom"], _getrandom)
     for name in ("random", "getrandbits"):
         function = _RANDOM[name]
         _redirect(function, partial(_draw_from_shared, name))
@@ -62,6 +65,11 @@ def _redirect(function: Function, replacement: Function) -> None:
 def _urandom(original: Function, size: int, /) -> bytes:
     checked_size = len(original(size))  # raises the usual errors
     return APPLY_CONTEXT.draw_bytes(checked_size)
+
+
+def _getrandom(original: Function, size: int, flags: int = 0) -> bytes:
+    real: bytes = original(size, flags)
+    return APPLY_CONTEXT.draw_bytes(size) if APPLY_CONTEXT.rules >= RECOVERY_RULES else real
 
 
 def _draw_bits(count: int) -> int:

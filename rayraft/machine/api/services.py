@@ -49,6 +49,7 @@ class Services:
         "owner",
         "rows",
         "shard",
+        "time_zone",
         "timers",
     )
 
@@ -60,6 +61,7 @@ class Services:
         self._last_token = 0
         self.shard = Shard()
         self.clock = EntryClock()
+        self.time_zone = ""  # see `rayraft.machine.ambient.time_zone`; empty until a leader has logged it
         self.argument_classes = ArgumentClasses()
         self.generators = GlobalGenerators()
         self.fences = Fences()
@@ -112,6 +114,7 @@ class Services:
             "keys": self.idempotency_keys.dump(),
             "shard": self.shard.to_snapshot(),
             "clock": self.clock.saved(),
+            "time_zone": self.time_zone,
             "generators": self.generators.saved(),
         }
         used: dict[str, Any] = {name: value for name, value in parts.items() if value}
@@ -132,6 +135,7 @@ class Services:
         self.fences = Fences(used.get("fences"), used.get("fence_times", ()))
         self.idempotency_keys = IdempotencyKeys(used.get("keys", b""))
         self.clock = EntryClock(*used.get("clock", ()))
+        self.time_zone = used.get("time_zone", "")
         self.generators.restore(used.get("generators", {}))
         self.initial_rows = used.get("initial_rows")
         self.argument_classes.restore(used.get("classes"))

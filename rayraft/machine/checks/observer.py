@@ -134,6 +134,11 @@ class CommandObserver:
         if self._needs_agreement():
             self.outside_commands.add(self.command)
 
+    @property
+    def has_unrepeatable_calls(self) -> bool:
+        """Whether a command that has run since the state was loaded is known to be nondeterministic."""
+        return bool(self.outside_commands) or self.results.salted_at > self.results.history[0].entry
+
     def end_entry(self, index: int, term: int) -> None:
         self.is_observing = False
         has_salt = bool(self.outside_commands) and self._salt_if_leading(term)

@@ -62,6 +62,9 @@ class ClassState:
             and content_digest(value) != self._original_values[key].digest
         }
 
+    def original_digests(self) -> dict[ClassAttributeKey, bytes]:
+        return {key: original.digest for key, original in self._original_values.items()}
+
     def variables(self) -> list[Variable]:
         return self._variables_for({key for key, _ in _data_attributes(self._cls)})
 

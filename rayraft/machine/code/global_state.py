@@ -39,7 +39,7 @@ class GlobalState:
     def __init__(self, cls: type, overlay: Overlay | None, *, empty: bool = False) -> None:
         """Without an ``overlay``, the modules are the caller's own, and their current values count as the first."""
         self._cls = cls
-        self._first: dict[VariableKey, FirstValue] = {}
+        self.first_values: dict[VariableKey, FirstValue] = {}
         self._constants: set[int] = set()
         if empty:
             return
@@ -49,7 +49,7 @@ class GlobalState:
             identity = id(variable.holder), variable.name
             if identity not in first_values:
                 first_values[identity] = self._record(variable)
-            self._first[key] = first_values[identity]
+            self.first_values[key] = first_values[identity]
 
     def _record(self, variable: Variable) -> FirstValue:
         value = self._read(variable)
@@ -96,23 +96,23 @@ class GlobalState:
         if issubclass(type(value), (*CODE_TYPES, MethodType)):
             return True
         is_container = issubclass(type(value), (dict, list, set))
-        return not is_container and any(each.variable.holder is value for each in self._first.values())
+        return not is_container and any(each.variable.holder is value for each in self.first_values.values())
 
     def is_data(self, value: Any) -> bool:
         """Return whether a value can be saved, and holds no lock."""
         return self._pickled_size(value, allows_locks=False) is not None
 
     def variables(self) -> list[Variable]:
-        return [first.variable for first in self._first.values()]
+        return [first.variable for first in self.first_values.values()]
 
     def saved_variables(self) -> list[Variable]:
         """Return those whose first values can be saved, which an atomic command rolls back."""
-        return [first.variable for first in self._first.values() if first.digest is not None]
+        return [first.variable for first in self.first_values.values() if first.digest is not None]
 
     def changed_values(self) -> dict[VariableKey, Any]:
         """Return the variables that differ from their first values and can be saved."""
         changed = {}
-        for key, first in self._first.items():
+        for key, first in self.first_values.items():
             value = self._read(first.variable)
             if self._is_changed(first, value):
                 # A snapshot cannot preserve the identity of a constant, which is of no use for the variable itself.
@@ -122,8 +122,8 @@ class GlobalState:
 
     def adopt(self, values: Mapping[VariableKey, Any]) -> None:
         """Set those of the given variables that the class has."""
-        for key in self._first.keys() & values.keys():
-            self._first[key].variable.write(values[key])
+        for key in self.first_values.keys() & values.keys():
+            self.first_values[key].variable.write(values[key])
 
     def restore(self, values: Mapping[VariableKey, Any]) -> None:
         """Set the given variables, and reset all others to their first values."""
@@ -133,7 +133,7 @@ class GlobalState:
     def _reset(self, keys: Iterable[VariableKey]) -> None:
         copies: dict[int, Any] = {}  # by the ID of a first value, which several modules may have imported
         for key in keys:
-            first = self._first[key]
+            first = self.first_values[key]
             if first.value is UNBOUND:
                 first.variable.unbind()
             elif first.variable.is_attributes and first.copy is not UNBOUND:
@@ -147,7 +147,7 @@ class GlobalState:
     @contextmanager
     def with_first_values(self) -> Iterator[None]:
         """Let the block work on copies of the first values of the changed variables."""
-        current = {key: self._read(self._first[key].variable) for key in self.changed_values()}
+        current = {key: self._read(self.first_values[key].variable) for key in self.changed_values()}
         self._reset(current)
         try:
             yield
@@ -155,6 +155,6 @@ class GlobalState:
             self.adopt(current)
 
     def check_iterators(self) -> None:
-        for (_, name), first in self._first.items():
+        for (_, name), first in self.first_values.items():
             if first.digest is None:
                 check_iterator(self._cls, name, first.value)

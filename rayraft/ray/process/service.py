@@ -18,6 +18,7 @@ from rayraft.errors import (
     StorageError,
     UpgradeFailed,
 )
+from rayraft.machine.ambient.time_zone import local_zone, use_zone
 from rayraft.machine.code.classes import load_class
 from rayraft.machine.code.fingerprint import Code
 from rayraft.machine.code.initial_arguments import plain_arguments
@@ -78,6 +79,7 @@ class NodeService:
         # Beyond this many watches, new ones return immediately so that the slots never run out.
         self._max_watchers = concurrency_groups(spec.links)["watch"] * 3 // 4
         self._watch_lock = threading.Lock()
+        use_zone(spec.time_zone)
         spec = with_group_record(spec)
         spec = replace(spec, machine=join(machine)) if machine else spec
         self.lifecycle = NodeLifecycle(spec, runtime or RayRuntime())
@@ -316,7 +318,7 @@ class NodeService:
 
     def spec(self) -> NodeSpec:
         """Return the spec that this node was started with, which serves as a template for new nodes."""
-        return self._disk.spec
+        return replace(self._disk.spec, time_zone=local_zone())
 
     def events(self) -> list[tuple[float, str, bool]]:
         """Return the events that this node still keeps."""

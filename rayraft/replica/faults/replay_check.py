@@ -14,6 +14,7 @@ import traceback
 from collections.abc import Iterator
 from typing import get_args
 
+from rayraft.machine.ambient.time_zone import local_zone
 from rayraft.machine.outcomes import (
     NO_ERRORS,
     TIMER_POSITION,
@@ -70,6 +71,7 @@ class ReplayCheck:
         self._executed = self._confirmed = self.last_command_index = 0
         self._unconfirmed: dict[int, tuple[int, str]] = {}  # the outcome, and the first error
         self._reported = (0, 0)  # the term and the last index of the latest record that this node proposed
+        self._reported_inputs: object = None  # the `StateMachine.inputs` that it has logged in that term
         self._has_warned = False
         self.report_due_at = FOREVER
         self.snapshot_goal = 0
@@ -116,16 +118,21 @@ class ReplayCheck:
         """Return the outcomes that the log lacks, for a batch that this leader is about to propose."""
         term, reported = self._reported
         versions = None
-        environment = self._machine.environment
+        time_zone = ""
+        environment = self._machine.inputs
         if term != self._raft.term and environment is not None:  # a term's first record lists the packages
             self.on_leader_contact(self._raft.term, self._raft.log.commit)
             reported = 0
+            self._reported_inputs = None
+            time_zone = self._machine.services.time_zone or local_zone()
+        if environment is not self._reported_inputs and environment is not None:  # so does the first after an upgrade
+            self._reported_inputs = environment
             versions = dict(environment.versions)
         after = max(reported, self._confirmed)
         self._reported = (self._raft.term, self._executed)
         outcomes = {index: outcome for index, (outcome, _) in self._unconfirmed.items() if index > after}
         agreed = self._machine.observer.results.to_log
-        return ExecutionRecord(after, self._executed, outcomes, versions, agreed if agreed.entry else None)
+        return ExecutionRecord(after, self._executed, outcomes, versions, agreed if agreed.entry else None, time_zone)
 
     def take_due_report(self) -> bool:
         """Return whether the leader must propose an entry only for its record.
@@ -137,7 +144,7 @@ class ReplayCheck:
         return has_new_versions or self.last_command_index > self._confirmed
 
     def _has_other_versions_than_log(self) -> bool:
-        environment = self._machine.environment
+        environment = self._machine.inputs
         return environment is not None and self._leader_versions not in (None, environment.versions)
 
     def _on_leader_versions(self, versions: dict[str, str]) -> None:
@@ -180,7 +187,7 @@ class ReplayCheck:
 
     def _note_if_live(self, entry: Entry) -> None:
         """End the replay if ``entry`` is the first live one, and record the packages that run it."""
-        contact, stored, environment = self._first_contact, self._marker.record, self._machine.environment
+        contact, stored, environment = self._first_contact, self._marker.record, self._machine.inputs
         if contact is not None and entry.term >= contact[0] and entry.index > contact[1]:
             self._live_from = entry.index
             if environment is not None and stored.environment != environment.id:
@@ -211,7 +218,7 @@ class ReplayCheck:
 
     def _compare_packages(self, entry: Entry) -> str | None:
         """Return a refusal if ``entry`` first ran with other packages (invariant 1) and the check is strict."""
-        stored, environment = self._marker.record, self._machine.environment
+        stored, environment = self._marker.record, self._machine.inputs
         is_unchanged = environment is None or stored.environment == environment.id
         if is_unchanged and stored.environment_since <= entry.index <= self.stored_index:
             return None
@@ -258,6 +265,11 @@ class ReplayCheck:
     def _refuse_outcome(self, index: int, term: int, recorded: int) -> str | None:
         """Explain how an entry's outcome differs from the ``recorded`` one. Return None if that is tolerated."""
         if self._raft.log.repairs.last_repair_up_to(index) > index:  # an operator has changed the history on purpose
+            return None
+        observer = self._machine.observer
+        _, (accepted_index, *_) = self._marker.accepted_results()
+        is_unheard = index > max(accepted_index, observer.results.logged.entry)
+        if is_unheard and observer.has_unrepeatable_calls:  # the crash came before the snapshot that replies waited for
             return None
         own, error = self._unconfirmed.get(index, (NO_ERRORS, ""))
         now, then = (first_error_position(each) if each != NO_ERRORS else UNBOUNDED_INDEX for each in (own, recorded))

@@ -36,6 +36,7 @@ from tests.replica.support import Caller, Group
 
 RANDOM_SOURCES: dict[str, Callable[[], Any]] = {
     "urandom": lambda: os.urandom(40),
+    "getrandom": lambda: getattr(os, "getrandom", os.urandom)(40),
     "secrets": secrets.token_hex,
     "uuid4": uuid.uuid4,
     "uuid1": uuid.uuid1,
@@ -54,6 +55,8 @@ CLOCKS: dict[str, tuple[Callable[[], Any], Any]] = {
     "time_ns": (time.time_ns, WALL_TIME * 10**9),
     "monotonic": (time.monotonic, LOG_TIME),
     "perf_counter_ns": (time.perf_counter_ns, LOG_TIME * 10**9),
+    "clock_gettime": (lambda: time.clock_gettime(time.CLOCK_REALTIME), WALL_TIME),
+    "clock_gettime_ns": (lambda: time.clock_gettime_ns(time.CLOCK_MONOTONIC), LOG_TIME * 10**9),
     "process_time": (time.process_time, LOG_TIME),
     "gmtime": (time.gmtime, time.gmtime(WALL_TIME)),
     "localtime": (time.localtime, time.localtime(WALL_TIME)),
@@ -85,6 +88,16 @@ def test_random_source_depends_only_on_the_entry(draw: Callable[[], Any]) -> Non
 @pytest.mark.parametrize(("read", "expected"), CLOCKS.values(), ids=CLOCKS)
 def test_clock_answers_from_the_entry(read: Callable[[], Any], expected: Any) -> None:
     assert Node().run(lambda: read()) == expected
+
+
+def test_sources_that_older_entries_did_not_redirect_use_up_nothing() -> None:
+    def read(with_others: bool) -> tuple[float, bytes]:
+        if with_others:
+            time.clock_gettime(time.CLOCK_REALTIME)
+            os.getrandom(1)
+        return time.time(), os.urandom(8)
+
+    assert Node().run(lambda: read(True), rules=AMBIENT_RULES) == Node().run(lambda: read(False), rules=AMBIENT_RULES)
 
 
 def test_older_entries_and_other_threads_get_the_real_sources() -> None:
