@@ -155,6 +155,9 @@ class StateMachine(Protocol):
     def state_roots(self) -> list[Any]:
         """Return the user's object, and the class attributes and globals that are saved with it."""
 
+    def start_over(self) -> None:
+        """Go back to before the first entry of a log that has no snapshot. The disk must already be empty."""
+
     def trial_load(self, stream: BinaryIO) -> None:
         """Load a copy of the state from what `save` has just written, and discard it. Raise if that fails."""
 

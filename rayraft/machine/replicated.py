@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import io
 import struct
 from collections.abc import Callable
 from itertools import count, repeat
@@ -32,7 +33,7 @@ from rayraft.machine.hashing.tags import (
 )
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.outcomes import OutcomeRecorder
-from rayraft.machine.pickling.recursion import set_recursion_headroom
+from rayraft.machine.pickling.recursion import save_to_bytes, set_recursion_headroom
 from rayraft.machine.pickling.yielding_reader import contains_bytes
 from rayraft.machine.protocol import CommandTarget, MachineDescription, QueryTarget
 from rayraft.machine.sessions import SessionTable
@@ -421,6 +422,11 @@ class ReplicatedMachine:
     def state_roots(self) -> list[Any]:
         instance = self.machine.instance
         return [instance.obj, *instance.changed_variables().values()]
+
+    def start_over(self) -> None:
+        self.machine.instance.is_blank = True
+        self.observer.load(b"")
+        self.restore(io.BytesIO(save_to_bytes(ReplicatedMachine(self.machine).save)))
 
     def trial_load(self, stream: BinaryIO) -> None:
         _read_preamble(stream)

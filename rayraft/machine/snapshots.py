@@ -219,6 +219,9 @@ class Snapshots:
         instance = self._instance
         instance.is_blank = isinstance(saved, WithServices) and _BLANK_KEY in saved.used
         if instance.is_blank:
+            instance.services.unwrap_snapshot(None)
+            instance.class_state.restore_attributes({})
+            instance.global_state.restore({})
             return
         saved = instance.services.unwrap_snapshot(saved)
         generators = instance.services.generators.saved()

@@ -10,10 +10,12 @@
 
 from __future__ import annotations
 
+import traceback
 from collections.abc import Callable
 from typing import BinaryIO, TypeAlias
 
 from rayraft.machine.protocol import StateMachine
+from rayraft.machine.sharding.isolation.refusals import StrayCommand
 from rayraft.machine.wire.requests import RequestKey
 from rayraft.raft.log import RaftLog
 from rayraft.raft.repairs import Repair, decode_repair
@@ -30,6 +32,12 @@ Replies: TypeAlias = list[tuple[RequestKey, bytes]]
 
 _DIGEST_ENTRY_KIND = EntryKind.DIGEST  # an enum member lookup costs a function call in Python 3.11
 MAX_CRASHES_PER_ENTRY = 3  # process crashes allowed per entry; the second one identifies the poison call
+
+
+def _release(stray: StrayCommand) -> str:
+    """Return the refused method. The frames that ran it would keep the old state, and the observer's generators."""
+    traceback.clear_frames(stray.__traceback__)
+    return stray.method
 
 
 class EntryApplier:
@@ -65,11 +73,13 @@ class EntryApplier:
         self._crash_marker = crash_marker
         self._replay_check = replay_check
         self._applied_repairs: set[Repair] = set()  # repairs applied since the state was restored
+        self.revert: Callable[[str, int], None]  # `StrayReverter.revert`, which itself needs this object
 
     def restore(self, state: BinaryIO, index: int) -> None:
         """Replace the state with that of a snapshot at ``index``."""
         self._machine.restore(state)
         self._applied_repairs.clear()
+        self._machine.services.refusals.known.clear()  # they may come from an incorrect state
         self._replay_check.on_restored(index)
         if self._health.halted is not None:  # the outcomes that this node has stored may come from an incorrect state
             self._replay_check.on_state_replaced()
@@ -107,12 +117,17 @@ class EntryApplier:
                 outcome = self._keepalive.watch(apply, entry)
             else:
                 outcome = apply(entry)
+        except StrayCommand as stray:
+            refused_method = _release(stray)
+            outcome = None
         except Exception:  # the process survived, so this does not count as a crash
             self._crash_marker.record_handled_error()
             raise
         finally:
             if self._keepalive.is_watching_result:  # the machine has started it for a result that may be large
                 self._keepalive.end_result()
+        if outcome is None:
+            outcome = self._apply_without_strays(apply, entry, refused_method)
         if isinstance(outcome, HaltReason):
             self._crash_marker.record_handled_error()
             self._halt(outcome, index)
@@ -130,6 +145,45 @@ class EntryApplier:
                 self._halt(HaltReason.REFUSED, index)
                 return []
         return outcome
+
+    def _apply_without_strays(
+        self, apply: Callable[[Entry], Replies | HaltReason], entry: Entry, refused_method: str
+    ) -> Replies | HaltReason:
+        """Apply an entry again from the state before it. The machine now refuses that call before it starts."""
+        while True:
+            try:
+                self._clear_recorder()
+                self.revert(refused_method, entry.index)
+                return self._keepalive.run(apply, entry)
+            except StrayCommand as stray:  # the entry has another one
+                refused_method = _release(stray)
+            finally:
+                if self._keepalive.is_watching_result:
+                    self._keepalive.end_result()
+
+    def repeat(self, entry: Entry) -> None:
+        """Apply an entry as this process has already done, to a state that it has loaded again."""
+        repairs = []
+        if self._applied_repairs:
+            repairs = [repair for repair in self.repairs_for_entry(entry.index) if repair in self._applied_repairs]
+        if repairs:
+            self._apply_repaired(entry, repairs, lambda request, call: None)
+        else:
+            self._machine.apply(entry)
+        self._clear_recorder()
+
+    def _clear_recorder(self) -> None:
+        if (recorder := self._machine.recorder) is not None:
+            recorder.errors.clear()
+            recorder.record = None
+            recorder.commands = 0
+
+    def _apply_repaired(self, entry: Entry, repairs: list[Repair], begin: Callable[[int, int], None]) -> Replies:
+        for repair in repairs:
+            if repair.upgrade:
+                upgrade_class(self._machine, repair.upgrade)
+        skipped = {repair.skipped for repair in repairs if repair.skipped is not None}
+        return apply_call_by_call(self._machine, entry, skipped, begin)
 
     def _apply_crashed_or_repaired_entry(self, entry: Entry) -> Replies | HaltReason:
         """Apply an entry that has crashed the process, or that a repair may concern. Return replies, or why to halt."""
@@ -150,11 +204,7 @@ class EntryApplier:
         # Run the calls one by one, to leave out the skipped ones and to learn which one crashes.
         if has_crashed:
             self._crash_marker.record_repairs(len(repairs))  # a new repair resets the crash count
-        for repair in repairs:
-            if repair.upgrade:
-                upgrade_class(self._machine, repair.upgrade)
-        skipped = {repair.skipped for repair in repairs if repair.skipped is not None}
-        replies = apply_call_by_call(self._machine, entry, skipped, self._crash_marker.begin_call)
+        replies = self._apply_repaired(entry, repairs, self._crash_marker.begin_call)
         self._crash_marker.clear_current_call()
         self._applied_repairs.update(repairs)
         return replies

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rayraft.machine.disk.rows import RowStore
+from rayraft.machine.disk.rows import MAX_BUFFER_BYTES, RowStore
 from rayraft.raft.types import SnapshotMeta
 from rayraft.replica.memory.pausing import ApplyPause, StateReaderThread
 from rayraft.storage.snapshot.file_store import FileSnapshotStore
@@ -39,6 +39,14 @@ class DiskState:
         if is_suspect:
             self.database.verify_rows()  # a file damaged before its first snapshot passes `verify_files`
             self.database.clear_suspicion()
+
+    def clear(self) -> None:
+        self.database.reset(None, [])
+
+    def make_room(self) -> None:
+        """Like `throttle`, but wait for the database. Raises a StorageError."""
+        while self.rows.buffered_bytes >= MAX_BUFFER_BYTES and not self.rows.flush():
+            self._wait_until_idle()
 
     def throttle(self, pause: ApplyPause, applied: int) -> None:
         """Flush the buffered rows, or pause applying after entry ``applied`` if the database is busy.

@@ -56,6 +56,15 @@ class Keepalive:
         self.is_watching_result = False
         self._standby.end()
 
+    def send_if_due(self) -> None:
+        """Send the messages from the node thread, between steps of work that forks and so can have no standby."""
+        if self._standby is not None:
+            self._standby.end()
+        self.has_run = True
+        if (now := self._clock()) >= self._next_response_at:
+            self._next_response_at = now + self._raft.config.heartbeat_interval
+            self._send(self._messages())
+
     def on_leader_sending(self) -> None:
         """Count part of a message as a heartbeat, and respond, so that neither side takes a slow link for silence."""
         if (now := self._clock()) >= self._next_response_at:

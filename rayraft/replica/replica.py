@@ -74,6 +74,8 @@ from rayraft.replica.queries.stalls import STALL_REPORT_INDEX, QueryStalls
 from rayraft.replica.queries.turn_order import TurnOrder
 from rayraft.replica.queries.waiters import WaiterHandler
 from rayraft.replica.queries.watches import WatchHandler
+from rayraft.replica.rebuilding import StateRebuilder
+from rayraft.replica.reverting import StrayReverter
 from rayraft.replica.snapshots.compaction import Compaction
 from rayraft.replica.snapshots.exchange import SnapshotExchange
 from rayraft.replica.snapshots.planned_snapshots import PlannedSnapshots
@@ -221,6 +223,9 @@ class Replica:
             raft, self.snapshot_sender, self.compaction, store, snapshots, health, counters, send
         )
         self._recovery = HaltedNodeRecovery(raft, health, self.applier, self.compaction, send)
+        rebuilder = StateRebuilder(raft, machine, store, self.applier, self.compaction, self._keepalive, disk)
+        self.reverter = StrayReverter(machine, store, rebuilder, self._keepalive, clock, forks=fork_queries)
+        self.applier.revert = self.reverter.revert
 
         # What a leader logs besides ordinary commands.
         self._admin_handler = AdminRequestHandler(raft, self.applier, health)

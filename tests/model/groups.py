@@ -7,10 +7,11 @@ import random
 from typing import Any, NamedTuple
 
 from rayraft.errors import BadCall
-from rayraft.machine.calls import decode_results, encode_call, unwrap_result
+from rayraft.machine.calls import REJECTED_CALL, decode_results, encode_call, unwrap_result
 from rayraft.machine.code.classes import with_new_attribute_values
 from rayraft.machine.code.migration import new_attributes
 from rayraft.machine.objects import UPGRADE_COMMAND
+from rayraft.machine.sharding.isolation.refusals import StrayCommand
 from rayraft.machine.sharding.rollout import rollout_of, with_rollout
 from rayraft.machine.sharding.shard import BROADCAST_CALL, THIS_SHARD_ONLY, Shard
 from rayraft.machine.wire.requests import pack_calls
@@ -75,7 +76,12 @@ class Group:
     def submit(self, call: bytes) -> Any:
         """Apply an encoded command on every replica, and return or raise the leader's result."""
         packet = self.leader.machine.reject_unloadable_calls(pack_calls([call]))
-        results = self.leader.machine.apply(packet)
+        try:
+            results = self.leader.machine.apply(packet)
+        except StrayCommand:  # as on a node, the log reverts it
+            [refusal] = self.leader.machine.services.refusals.known.values()
+            self._replicas[0] = self._start_replica()
+            return self.submit(encode_call(REJECTED_CALL, (refusal.message,), {}))
         self._log.append(packet)
         for follower in self._replicas[1:]:
             follower.machine.apply(packet)

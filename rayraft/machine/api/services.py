@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from copy import copy
 from typing import Any, NamedTuple
@@ -15,6 +15,7 @@ from rayraft.machine.code.argument_classes import ArgumentClasses
 from rayraft.machine.disk.rows import RowStore
 from rayraft.machine.idempotency import IdempotencyKeys
 from rayraft.machine.pickling.global_generators import GlobalGenerators
+from rayraft.machine.sharding.isolation.refusals import Refusals
 from rayraft.machine.sharding.shard import Shard
 
 TOKENS_PER_SECOND = 1_000_000
@@ -47,6 +48,7 @@ class Services:
         "idempotency_keys",
         "initial_rows",
         "owner",
+        "refusals",
         "rows",
         "shard",
         "time_zone",
@@ -60,6 +62,7 @@ class Services:
         self.feed = ChangeFeed()
         self._last_token = 0
         self.shard = Shard()
+        self.refusals = Refusals()  # this process's own, so it outlasts a restore
         self.clock = EntryClock()
         self.time_zone = ""  # see `rayraft.machine.ambient.time_zone`; empty until a leader has logged it
         self.argument_classes = ArgumentClasses()
@@ -92,9 +95,9 @@ class Services:
 
     # --- rollbacks, snapshots and digests -----------------------------------------------------------------------------
 
-    def checkpoint(self, keep: Callable[[Any], Any] = copy) -> tuple[Any, ...]:
-        """Return what `roll_back` needs to undo subsequent changes. ``keep`` preserves the pending timers."""
-        return self.timers.last_timer_id, keep(self.timers.saved()), self.feed.last_event_number, self._last_token
+    def checkpoint(self) -> tuple[Any, ...]:
+        """Return what `roll_back` needs to undo subsequent changes."""
+        return self.timers.last_timer_id, copy(self.timers.saved()), self.feed.last_event_number, self._last_token
 
     def roll_back(self, checkpoint: tuple[Any, ...]) -> None:
         last, waiting, events, self._last_token = checkpoint

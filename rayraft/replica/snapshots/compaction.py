@@ -152,6 +152,18 @@ class Compaction:
             self._applier.restore(self._prepare_to_load(snapshot), snapshot.index)
         self._snapshots.discard_except(snapshot)
 
+    def reload(self) -> None:
+        """Put the state back to the start of the log, and give up any snapshot of the present state."""
+        self._snapshotter.close()
+        self.drop_pending_snapshot()
+        snapshot = self._store.snapshot()
+        if snapshot.index:
+            self._machine.restore(self._prepare_to_load(snapshot))
+            return
+        if self._disk is not None:
+            self._disk.clear()
+        self._machine.start_over()
+
     def _prepare_to_load(self, snapshot: SnapshotMeta) -> BinaryIO:
         """Switch the disk to ``snapshot``, and return the rest of its state."""
         state = self._snapshots.load(snapshot)

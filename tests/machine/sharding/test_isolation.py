@@ -1,21 +1,20 @@
-"""A call that uses the row of another key is refused, and leaves its shard as it was."""
+"""A call that uses the row of another key is refused. `tests.replica.test_reverting` has the revert."""
 
 from __future__ import annotations
 
-import bisect
 import copy
 import heapq
+import io
+import itertools
 import json
 import pickle
-import random
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field
-from functools import partial
+from dataclasses import dataclass, field
+from functools import cached_property, partial
 from typing import Any
 
-import msgspec
 import numpy
 import pytest
 from sortedcontainers import SortedDict
@@ -24,11 +23,13 @@ import rayraft
 from rayraft.errors import BadCall
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.objects import ObjectMachine
+from rayraft.machine.sharding.isolation.foreign_rows import MAX_ITEMS
+from rayraft.machine.sharding.isolation.refusals import StrayCommand
 from rayraft.machine.sharding.routes import initial_shard_for_key
 from rayraft.machine.timer_calls import FIRE_TIMER_COMMAND
 from rayraft.machine.wire.requests import ISOLATION_RULES
 from tests.machine.shards import Shards
-from tests.machine.support import ask, run
+from tests.machine.support import ask, run, saved
 
 pytestmark = pytest.mark.usefixtures("latest_rules")
 NAMES = [f"user-{number}" for number in range(20)]
@@ -95,7 +96,19 @@ def bank(make: Callable[[], Any] = dict, value: Any = 100, shard_count: int = 2)
 def do(machine: ObjectMachine, action: Callable[[Any], Any], method: str = "change", *args: Any) -> Any:
     ACTIONS[:] = [action]
     args = args or (() if method == "change_all" else (ANN,))
-    return (ask if method == "read" else run)(machine, method, *args)
+    return (ask if method == "read" else run_or_revert)(machine, method, *args)
+
+
+def run_or_revert(machine: ObjectMachine, method: str, *args: Any) -> Any:
+    """Run a command. If it is refused halfway, go back to a snapshot and run it again, as a node does."""
+    snapshot, refusals = saved(machine), machine.services.refusals
+    refusals.known.clear()
+    refusals.rewind()
+    with suppress(StrayCommand):
+        return run(machine, method, *args)
+    machine.restore(io.BytesIO(snapshot))
+    refusals.rewind()
+    return run(machine, method, *args)
 
 
 def assert_refused(machine: ObjectMachine, action: Callable[[Any], Any], *call: Any) -> str:
@@ -157,144 +170,63 @@ def test_every_way_to_write_another_key_is_refused(make: Any, code: str, key: st
     assert_refused(bank(make), lambda self: exec(code, globals() | {"self": self, "rows": self.rows, "key": key}))
 
 
+CHANGES_IN_PLACE: list[tuple[Any, Callable[[Any], Any]]] = [
+    (Account(), lambda account: setattr(account, "balance", 0)),
+    (Account(), lambda account: account.history.append(1)),
+    ([[number] for number in range(500)], lambda lists: lists[-1].append(1)),
+    (list(range(500)), lambda heap: heapq.heapreplace(heap, 7)),
+    (list(range(MAX_ITEMS + 1)), lambda numbers: numbers.append(1)),
+    (deque([1, 2]), lambda queue: queue.rotate()),
+    (({"a": 1},), lambda pair: pair[0].update(a=2)),
+    ({1}, lambda members: members.symmetric_difference_update({1, 2})),
+    (bytearray(3), lambda data: data.__setitem__(0, 1)),
+    (numpy.zeros(3), lambda numbers: numbers.fill(1)),
+]
+
+
 @pytest.mark.parametrize("make", [dict, rayraft.DiskDict])
-@pytest.mark.parametrize("size", [3, 30, 3_000])
-@pytest.mark.parametrize("key", [FAR, NEAR])
-def test_changes_in_place_are_reverted(make: Any, size: int, key: str) -> None:
-    def change(self: Any) -> None:
-        account = self.rows[ANN]
-        account.balance -= 10
-        numbers, queue, table, members, data, heap = account.history
-        numbers.append(numbers.pop(0))
-        numbers[-2].append(1)
-        numbers.reverse()
-        queue.append(queue.popleft())
-        table[1].append(2)
-        table["new"] = 1
-        members.discard(1)
-        data[0] = 1
-        heapq.heappop(heap)
-        self.added = 1
-        self.rows[key].history[0].append(1)
-
-    numbers = range(size)
-    lists = [[number] for number in numbers]
-    history = [lists, deque(numbers), {n: [] for n in numbers}, set(numbers), bytearray(size), list(numbers)]
-    machine = bank(make, Account(100, history))
-    assert_refused(machine, change)
-    assert machine.instance.obj.rows[ANN] == Account(100, history)
+@pytest.mark.parametrize(("value", "change"), CHANGES_IN_PLACE)
+def test_only_the_own_row_may_be_changed_in_place(make: Any, value: Any, change: Callable[[Any], Any]) -> None:
+    machine = bank(make, value)
+    assert_refused(machine, lambda self: change(self.rows[NEAR]))
+    before = machine.digest()
+    do(machine, lambda self: (self.rows[NEAR], change(self.rows[ANN])))
+    assert machine.digest() != before
 
 
-STEPS: dict[Any, list[Callable[[Any, int], Any]]] = {
-    list: [
-        lambda items, number: items.append([number]),
-        lambda items, number: items.extend([[number]] * 2),
-        lambda items, number: items.insert(number - 50, [number]),
-        lambda items, number: items.pop(number % len(items)).append(1),
-        lambda items, number: items.__setitem__(-number % len(items), [number]),
-        lambda items, number: bisect.insort(items, [number]),
-        lambda items, number: next(reversed(items)).append(1),
-        lambda items, number: (items + items)[number % len(items)].append(1),
-        lambda items, number: ([[0]] + items)[-1].append(1),  # noqa: RUF005
-        lambda items, number: heapq.heappush(items, [number]),
-        lambda items, number: heapq.heappop(items).append(1),
-        lambda items, number: heapq.heapreplace(items, [number]).append(1),
-        lambda items, number: heapq.heappushpop(items, [number]).append(1),
-        lambda items, number: heapq.heapify(items),
-    ],
-    deque: [
-        lambda items, number: items.append([number]),
-        lambda items, number: items.appendleft([number]),
-        lambda items, number: items.pop().append(1),
-        lambda items, number: items.popleft().append(1),
-        lambda items, number: items.__setitem__(number % len(items), [number]),
-        lambda items, number: items.extend([[number]] * 2),
-    ],
-    dict: [
-        lambda items, number: items.pop(number, []).append(1),
-        lambda items, number: items.popitem()[1].append(1),
-        lambda items, number: items.setdefault(number, []).append(1),
-        lambda items, number: next(iter(items.values())).append(1),
-        lambda items, number: next(reversed(items.items()))[1].append(1),
-    ],
-}
+class Profile:
+    @cached_property
+    def title(self) -> str:
+        return "Dr"
 
 
-@pytest.mark.parametrize("size", [20, 131])
+def test_read_of_another_row_may_fill_a_cached_property() -> None:
+    assert do(bank(value=Profile()), lambda self: self.rows[NEAR].title) == "Dr"
+
+
 @pytest.mark.parametrize(
-    ("kind", "make"),
-    [
-        (list, list),
-        (deque, deque),
-        (deque, lambda values: deque(values, len(values))),
-        (dict, lambda values: dict(enumerate(values))),
-        (dict, lambda values: OrderedDict(enumerate(values))),
-    ],
+    ("source", "first"),
+    [(lambda rows: rows[ANN], [0]), (lambda rows: rows, ANN)],
 )
-def test_any_steps_on_a_large_container_are_reverted_or_run_as_usual(kind: type, make: Any, size: int) -> None:
-    def take_steps(items: Any, seed: int) -> None:
-        generator = random.Random(seed)
-        for step in generator.choices(STEPS[kind], k=4):
-            step(items, generator.randrange(100))
-
-    for seed in range(100):
-        expected = make([[number * 7 % size] for number in range(size)])
-        machine = bank(value=expected)
-        with pytest.raises(BadCall, match="as it was before"):
-            do(machine, lambda self, seed=seed: (take_steps(self.rows[ANN], seed), self.rows[FAR]))
-        assert _unordered(machine.instance.obj.rows[ANN]) == _unordered(expected)
-        machine = bank(value=expected)
-        do(machine, lambda self, seed=seed: take_steps(self.rows[ANN], seed))
-        take_steps(expected, seed)
-        assert machine.instance.obj.rows[ANN] == expected
+def test_iterator_that_a_command_keeps_can_be_saved(source: Callable[[Any], Any], first: Any) -> None:
+    machine = bank(value=[[number] for number in range(500)])
+    do(machine, lambda self: self.audit.append(iter(source(self.rows))))
+    machine.restore(io.BytesIO(saved(machine)))
+    assert next(machine.instance.obj.audit[0]) == first
 
 
-def _unordered(items: Any) -> Any:
-    """A revert puts a deleted key at the end of a dict."""
-    return dict(items) if isinstance(items, dict) else items
+@pytest.mark.parametrize("make", [dict, OrderedDict])
+@pytest.mark.parametrize("view", ["keys", "values", "items"])
+def test_iterator_over_a_view_that_a_command_keeps_can_be_saved(make: Any, view: str) -> None:
+    def keep(self: Any) -> None:
+        self.audit = itertools.islice(getattr(self.rows, view)(), 2)
+        next(self.audit)
 
-
-@pytest.mark.parametrize("package", ["numpy", pytest.param("torch", marks=pytest.mark.long)])
-def test_large_array_in_a_row_is_reverted(package: str) -> None:
-    def move(self: Any) -> None:
-        self.rows[ANN] -= 1
-        self.rows[FAR] += 1
-
-    machine = bank(value=pytest.importorskip(package).ones(1_000_000))
-    with pytest.raises(BadCall, match="as it was before"):
-        do(machine, move)
-    assert machine.instance.obj.rows[ANN].sum() == 1_000_000
-
-
-@pytest.mark.parametrize("kind", ["ndarray", pytest.param("DataFrame", marks=pytest.mark.long)])
-def test_refusal_names_what_only_an_atomic_command_reverts(kind: str) -> None:
-    def change(self: Any) -> None:
-        self.audit[:] = 0.0
-        self.rows[FAR] = 1
-
-    machine = bank()
-    ones = numpy.ones(100_000)
-    machine.instance.obj.audit = ones if kind == "ndarray" else pytest.importorskip("pandas").DataFrame(ones)
-    assert_refused(machine, change, "change_atomically")
-    with pytest.raises(BadCall, match=f"type {kind} is reverted only if the command has atomic=True"):
-        do(machine, change)
-
-
-@pytest.mark.long
-def test_libraries_accept_the_large_containers_of_a_command() -> None:
-    pandas, yaml = pytest.importorskip("pandas"), pytest.importorskip("yaml")
-
-    def describe(self: Any) -> Any:
-        records, numbers, counts = history = self.rows[ANN].history
-        texts = json.dumps(history), yaml.safe_dump([records, numbers]), msgspec.json.encode(history), repr(history)
-        tables = pandas.DataFrame(records).to_dict(), pandas.Series(numbers).sum(), pandas.Series(counts).sum()
-        copies = copy.deepcopy(history), pickle.loads(pickle.dumps(history)), asdict(Account(0, records))
-        sums = list(numbers + numpy.array(numbers)), counts + counts, counts.most_common(2)
-        return texts, tables, copies, sums, [type(each) in (list, Counter) for each in history], history
-
-    history = [[{"id": number} for number in range(200)], list(range(200)), Counter(map(str, range(200)))]
-    machine = bank(value=Account(0, history))
-    assert do(machine, describe) == describe(machine.instance.obj)
+    machine = bank(make, [1])
+    do(machine, keep)
+    machine.restore(io.BytesIO(saved(machine)))
+    obj = machine.instance.obj
+    assert list(obj.audit) == list(getattr(obj.rows, view)())[1:]
 
 
 def test_loop_over_rows_that_refer_to_an_attribute_may_change_that_attribute() -> None:
@@ -303,18 +235,6 @@ def test_loop_over_rows_that_refer_to_an_attribute_may_change_that_attribute() -
     obj.rows[NEAR] = Account(0, obj.audit)
     do(machine, lambda self: self.audit.append(len([*self.rows.values()])))
     assert obj.audit == [2]
-
-
-def test_refusal_reverts_a_disk_value_that_an_attribute_refers_to() -> None:
-    def change(self: Any) -> None:
-        self.rows.pop(ANN)[1].append(1)
-        self.rows[FAR] = 1
-
-    machine = bank(rayraft.DiskDict, [[], []])
-    do(machine, lambda self: self.audit.append(self.rows[ANN][0]))
-    assert_refused(machine, change)
-    do(machine, lambda self: self.audit[0].append(2))
-    assert machine.instance.obj.rows[ANN] == [[2], []]
 
 
 def test_change_to_another_row_in_a_loop_is_refused() -> None:
@@ -327,19 +247,6 @@ def test_refusal_stands_if_the_command_catches_it() -> None:
             transfer(FAR, self)
 
     assert_refused(bank(), change)
-
-
-def test_refusal_reverts_timers_and_events() -> None:
-    def change(self: Any) -> None:
-        rayraft.cancel(timer)
-        rayraft.after(1, self.tick)
-        rayraft.emit("paid", 1)
-        transfer(FAR, self)
-
-    machine = bank()
-    timer = do(machine, lambda self: rayraft.after(1, self.tick))
-    assert_refused(machine, change)
-    assert list(machine.services.timers.pending_calls) == [timer]
 
 
 @pytest.mark.parametrize("make", [dict, rayraft.DiskDict])
@@ -424,18 +331,6 @@ def test_a_command_may_rebuild_a_container_without_changing_other_rows(make: Any
     assert dict(machine.instance.obj.rows) == {ANN: [2], NEAR: [1]}
 
 
-def test_a_command_stores_a_large_container_with_the_hash_of_its_own_type() -> None:
-    def publish(self: Any) -> None:
-        self.rows[ANN] = self.audit
-
-    stored, direct = bank(rayraft.DiskDict), bank(rayraft.DiskDict)
-    for machine in (stored, direct):
-        machine.instance.obj.audit = list(range(500))
-    do(stored, publish)
-    do(direct, lambda self: self.rows.update({ANN: list(range(500))}))
-    assert stored.digest() == direct.digest()
-
-
 def test_the_only_shard_accepts_any_key() -> None:
     machine = bank(shard_count=1)
     do(machine, partial(transfer, FAR))
@@ -465,26 +360,5 @@ def test_subclass_of_key_value_keeps_its_index_and_versions() -> None:
     run(machine, "put", ANN, 1, ttl=5.0)
     before = machine.digest()
     with pytest.raises(BadCall, match="hash tag"):
-        run(machine, "rename", ANN, FAR)
+        run_or_revert(machine, "rename", ANN, FAR)
     assert (machine.digest(), ask(machine, "scan")) == (before, [(ANN, 1)])
-
-
-@dataclass
-class Line:
-    amount: int
-
-
-def test_loop_over_many_flat_records_is_reverted() -> None:
-    machine = bank(value=[each for number in range(200) for each in (Line(number), {"amount": number}, [number])])
-
-    def change(self: Any) -> None:
-        for record in [*self.rows[ANN], *self.rows[ANN]]:
-            if isinstance(record, list):
-                record.append(0)
-            else:
-                fields = record if isinstance(record, dict) else vars(record)
-                fields["total"] = fields.pop("amount", [])
-        self.rows[FAR] = 1
-
-    assert_refused(machine, change)
-    assert machine.instance.obj.rows[ANN][3:6] == [Line(1), {"amount": 1}, [1]]

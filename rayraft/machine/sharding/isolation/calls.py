@@ -1,4 +1,4 @@
-"""Refuse a call that uses a `by_key` row of another key, and revert what it has changed so far.
+"""Refuse a call that uses a `by_key` row of another key.
 
 | A call | may look up | may write |
 | --- | --- | --- |
@@ -8,19 +8,24 @@
 
 A write is judged by slot and not by shard, so it does not succeed only because two keys happen to share a shard. A
 group that owns every key gives the right answer to any call. It only records a stray write, so that `reshard` refuses.
+
+A refused command may already have changed anything. Unless it is atomic, it raises `StrayCommand`, and the node
+rebuilds its state from the log without it.
 """
 
 from __future__ import annotations
 
 import reprlib
 from collections.abc import Callable, Iterator
-from contextlib import nullcontext, suppress
+from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from rayraft.errors import BadCall
 from rayraft.formats.stray_writes import LegacyStrayWatch
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.api.services import Services
+from rayraft.machine.code.layout import attributes_of
 from rayraft.machine.disk.disk_dict import DiskDict, stored_table_of
 from rayraft.machine.disk.keys import decode_key, encode_key
 from rayraft.machine.disk.rows import TABLE_PREFIX_BYTES, RowFault
@@ -28,8 +33,9 @@ from rayraft.machine.disk.tables import MISSING, StoredTable
 from rayraft.machine.disk.values import record_hash
 from rayraft.machine.hashing.content import content_digest
 from rayraft.machine.sharding.by_key import declared_attributes
+from rayraft.machine.sharding.isolation.foreign_rows import ForeignRows, is_same
 from rayraft.machine.sharding.isolation.interception import SCALAR_TYPES, Interceptions, Listener, stored_value
-from rayraft.machine.sharding.isolation.undo import ANYWHERE, OWN_ROW, KeyChanges, Origin, UndoLog, is_same
+from rayraft.machine.sharding.isolation.refusals import StrayCommand
 from rayraft.machine.sharding.moves.partitions import KEY_VALUE_DATA, NO_SLOT, is_key_value, slot_for_row
 from rayraft.machine.sharding.moves.strays import describe_access, record_stray_write
 from rayraft.machine.sharding.routes import Route
@@ -60,6 +66,8 @@ class KeyIsolation:
             return method(*args, **kwargs)
         command = _Command(self._services, self._object, name, route, keys)
         command.checks_reads = command.is_strict and (keys is not None or is_timer)
+        if command.needs_log_to_revert:
+            self._services.refusals.begin_command(name, partial(command.run, self._attributes, method, args, kwargs))
         return command.run(self._attributes, method, args, kwargs)
 
     def run_query(self, name: str, method: Callable[..., Any], route: Route, /, *args: Any, **kwargs: Any) -> Any:
@@ -158,10 +166,7 @@ class _Call:
                 self._refusal += f", but the key {reprlib.repr(key)} can belong to another shard"
 
     def _error(self) -> BadCall:
-        return BadCall(f"{self._refusal}. The call was refused, {self._outcome()}. {_REMEDY}")
-
-    def _outcome(self) -> str:
-        return "and this shard is as it was before"
+        return BadCall(f"{self._refusal}. The call was refused, and this shard is as it was before. {_REMEDY}")
 
 
 class _Command(_Call):
@@ -171,57 +176,39 @@ class _Command(_Call):
 
     def __init__(self, services: Services, obj: Any, name: str, route: Route | None, keys: list[Any] | None) -> None:
         super().__init__(services, obj, name, route, keys)
-        self.is_strict = not self._shard.owns_every_key  # otherwise nothing is refused, so nothing needs an undo
+        self.is_strict = not self._shard.owns_every_key  # otherwise nothing is refused
+        self.needs_log_to_revert = self.is_strict and not services.rows.in_transaction  # as an atomic command is
         self._tables: dict[bytes, str] = {}  # attributes by table prefix
         self._missed_row: tuple[str, Any] | None = None  # the last key of another shard that was looked up
+        self._own_values: list[Any] = []  # of the rows that the command has got and may change
+        self._foreign_rows: ForeignRows | None = None
 
     def run(self, attributes: tuple[str, ...], method: Callable[..., Any], args: Any, kwargs: Any) -> Any:
-        rows = self._services.rows
         self._find_containers(attributes)
-        self._log = UndoLog(self._interceptions, self._object, self._containers.values())
-        checkpoint = None
         try:
-            # Only a refusal rolls the rows back. Any other exception keeps the command's changes, as in Python.
-            with rows.transaction() if self.is_strict and rows.in_use and not rows.in_transaction else nullcontext():
-                try:
-                    checkpoint = self._begin()
-                    result, error = self._call(method, args, kwargs)
-                finally:
-                    self._interceptions.end()
-                    rows.check_write = None
-                self._check_afterward(attributes, error)
-                if self._refusal:
-                    raise self._error()
-        except BadCall:
-            if checkpoint is not None:
-                self._log.undo()
-                self._services.roll_back(checkpoint)
-            raise
+            self._listen()
+            result, error = self._call(method, args, kwargs)
         finally:
-            self._log.close()
-        if error is not None:
+            self._interceptions.end()
+            self._services.rows.check_write = None
+        self._check_afterward(attributes, error)
+        if self._refusal and self.needs_log_to_revert:
+            self._services.refusals.record(str(self._error()))
+            raise StrayCommand(self._name)
+        if self._refusal:
+            raise self._error()
+        if error is not None:  # the command's changes stay, as in Python
             raise error
         return result
 
-    def _begin(self) -> tuple[Any, ...] | None:
-        """Start listening, and save what a refusal has to restore. Return the services' checkpoint."""
-        log = self._log
+    def _listen(self) -> None:
         for attribute, container in self._containers.items():
             if isinstance(container, StoredTable):
                 self._tables[container.prefix] = attribute
                 self._services.rows.check_write = self._check_disk_write
                 self._interceptions.add(container, _Lookups(self, attribute, container))
-                log.save(getattr(self._object, attribute))
-                continue
-            if self.is_strict:
-                log.save_attributes_of_subclass(container)
-            changes = _RowChanges(self, attribute, container, log)
-            log.add(changes)
-            self._interceptions.add(container, changes)
-        if not self.is_strict:
-            return None
-        log.save_attributes()
-        return self._services.checkpoint(lambda timers: log.save(timers) if timers else {})
+            else:
+                self._interceptions.add(container, _RowChanges(self, attribute))
 
     def _call(self, method: Callable[..., Any], args: Any, kwargs: Any) -> tuple[Any, BaseException | None]:
         """Return the result or the exception, once the values from DiskDicts are stored and so have been checked."""
@@ -238,19 +225,18 @@ class _Command(_Call):
         except BaseException as error:
             return None, error
 
-    def _outcome(self) -> str:
-        if not self._log.unsaved:
-            return super()._outcome()
-        kinds = ", ".join(sorted(self._log.unsaved))
-        return f"but a change inside an object of type {kinds} is reverted only if the command has atomic=True"
-
-    def origin_of(self, attribute: str, key: Any) -> Origin:
-        """Return how to save the value of an existing row."""
-        if self._keys is None and self.has_iterated and self._shard.move is None:  # spares a loop the hashing
-            return ANYWHERE
-        if not self.may_write(key):
-            return Origin(foreign_row=(attribute, key))
-        return ANYWHERE if self._keys is None else OWN_ROW
+    def note_value(self, attribute: str, key: Any, value: Any) -> None:
+        """Prepare to find changes in place to a row's value, unless the command may make them."""
+        is_loop = self._keys is None and self.has_iterated and self._shard.move is None  # spares it the hashing
+        if is_loop:
+            return
+        if key is self.first_key or self.may_write(key):
+            self._own_values.append(value)
+            return
+        if self._foreign_rows is None:
+            own_values = [*attributes_of(self._object).values(), *self._own_values]
+            self._foreign_rows = ForeignRows([self._object, *self._containers.values()], own_values)
+        self._foreign_rows.add((attribute, key), value)
 
     def may_write(self, key: Any) -> bool:
         if self._keys is not None:
@@ -291,7 +277,7 @@ class _Command(_Call):
 
     def _check_afterward(self, attributes: tuple[str, ...], error: BaseException | None) -> None:
         """Find what no listener hears of: changes in place, and the rows of a container that has replaced another."""
-        if (row := self._log.changed_foreign_row()) is not None:
+        if self._foreign_rows is not None and (row := self._foreign_rows.first_changed()) is not None:
             self._note_stray_write(*row)
         if self._missed_row is not None and isinstance(error, KeyError) and error.args == self._missed_row[1:]:
             self._note_refusal("used", *self._missed_row)
@@ -320,11 +306,10 @@ class _Lookups(Listener):
         self._call.has_iterated = True
 
 
-class _RowChanges(KeyChanges):
-    """Checks and saves what a command does to a `by_key` dict or set."""
+class _RowChanges(Listener):
+    """Checks what a command does to a `by_key` dict or set."""
 
-    def __init__(self, command: _Command, attribute: str, container: Any, log: UndoLog) -> None:
-        super().__init__(container, log, OWN_ROW)
+    def __init__(self, command: _Command, attribute: str) -> None:
         self._command = command
         self._attribute = attribute
 
@@ -340,11 +325,8 @@ class _RowChanges(KeyChanges):
         self._command.has_iterated = True
 
     def on_value(self, key: Any, value: Any) -> None:
-        if type(value) in SCALAR_TYPES or value is MISSING:
-            return
-        origin = self._command.origin_of(self._attribute, key)
-        if self._command.is_strict or origin.foreign_row is not None:
-            self._log.save(value, origin)
+        if type(value) not in SCALAR_TYPES and value is not MISSING:
+            self._command.note_value(self._attribute, key, value)
 
 
 def _container_of(obj: Any, attribute: str) -> Any:

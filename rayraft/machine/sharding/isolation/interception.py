@@ -8,17 +8,13 @@ calls it is exactly what the user has made.
 from __future__ import annotations
 
 import ctypes
-import heapq
-import operator
 import types
-from collections import Counter, OrderedDict, deque
+from collections import Counter, OrderedDict
 from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, ValuesView
-from contextlib import suppress
-from functools import cache, partial
+from functools import cache
 from typing import Any, Final
 
 from rayraft.machine.disk.tables import MISSING, StoredTable
-from rayraft.util.redirect import Function, redirect
 
 SCALAR_TYPES: Final = frozenset({type(None), bool, int, float, complex, str, bytes})
 _TYPE_OFFSET: Final = object.__basicsize__ - ctypes.sizeof(ctypes.c_void_p)  # the last field of an object's header
@@ -40,20 +36,8 @@ class Listener:
     def on_iteration(self) -> None:
         """The caller is about to learn which keys exist."""
 
-    def on_change(self, key: Any, old: Any) -> None:
-        """A key that had the value ``old``, or `MISSING`, may be assigned or deleted."""
-
     def on_value(self, key: Any, value: Any) -> None:
-        """The caller gets a value that it may change in place. The key is None in a sequence."""
-
-    def on_removed_value(self, value: Any) -> None:
-        """Like `on_value`, for a value that no longer belongs to its key."""
-
-    def on_step(self, inverse: Callable[[], object]) -> None:
-        """A sequence changes in a way that ``inverse`` reverts."""
-
-    def on_rewrite(self) -> None:
-        """A sequence is about to change in any other way."""
+        """The caller gets a value that it may change in place."""
 
 
 _NOBODY = Listener()
@@ -71,7 +55,7 @@ class Interceptions:
         self._containers: list[tuple[Any, type, ctypes.c_void_p]] = []
 
     def add(self, container: Any, listener: Listener) -> None:
-        """Listen to a dict, set, list, deque or `StoredTable`, unless it already has a listener."""
+        """Listen to a dict, set or `StoredTable`, unless it already has a listener."""
         if id(container) not in _listeners:
             cls: type = type(container)
             subclass = _intercepting_subclass(cls)
@@ -101,8 +85,6 @@ def _type_field(container: Any) -> ctypes.c_void_p:
 @cache
 def _intercepting_subclass(cls: type) -> type:
     hooks = next(hooks for kind, hooks in _HOOKS.items() if issubclass(cls, kind))
-    if hooks is _ListHooks:
-        _redirect_heap_functions()
     namespace = {
         "__slots__": (),
         "__module__": cls.__module__,
@@ -151,9 +133,9 @@ def _hook(hooks: type, names: str, before: Callable[..., tuple[Any, ...]]) -> No
         define(name)
 
 
-def _before_iteration(container: Any) -> tuple[Any, ...]:
+def _before_iteration(container: Any, *args: Any) -> tuple[Any, ...]:
     _listener_of(container).on_iteration()
-    return ()
+    return args
 
 
 def _before_read(container: Any, *args: Any) -> tuple[Any, ...]:
@@ -173,32 +155,8 @@ def stored_value(container: Any, key: Any) -> Any:
 
 
 def _before_write(container: Any, key: Any, *rest: Any) -> tuple[Any, ...]:
-    listener = _listener_of(container)
-    listener.on_change(key, stored_value(container, key))
-    listener.on_write(key)
+    _listener_of(container).on_write(key)
     return key, *rest
-
-
-def _before_deletion(container: Any, *args: Any) -> tuple[Any, ...]:
-    listener = _listener_of(container)
-    for key in args[:1]:
-        listener.on_change(key, stored_value(container, key))
-        listener.on_read(key)
-    return args
-
-
-def _before_pop(container: Any, *args: Any) -> tuple[Any, ...]:
-    _before_deletion(container, *args)
-    for key in args[:1]:
-        _listener_of(container).on_removed_value(stored_value(container, key))
-    return args
-
-
-def _before_any_deletion(container: Any, *args: Any) -> tuple[Any, ...]:
-    listener = _listener_of(container)
-    for key in container:
-        listener.on_change(key, stored_value(container, key))
-    return args
 
 
 class _DictHooks:
@@ -229,14 +187,6 @@ class _DictHooks:
             listener.on_read(key)
             listener.on_value(key, value)
         return super().setdefault(key, *args, **kwargs)  # type: ignore[misc]
-
-    def popitem(self: Any, *args: Any, **kwargs: Any) -> Any:
-        listener = _listener_of(self)
-        listener.on_iteration()
-        key, value = super().popitem(*args, **kwargs)  # type: ignore[misc]
-        listener.on_change(key, value)
-        listener.on_removed_value(value)
-        return key, value
 
     def update(self: Any, /, *args: Any, **named: Any) -> Any:
         for key in named:
@@ -277,6 +227,28 @@ def _reporting_writes(container: Any, items: Iterable[Any]) -> Iterator[Any]:
             yield pair
 
 
+class _ReportingIterator:
+    """Iterates over a dict's values or items. A command may keep it in the state, so it pickles as the dict's own."""
+
+    def __init__(self, mapping: Any, items: Iterator[Any], iterator: Iterator[Any]) -> None:
+        self._mapping = mapping
+        self._items = items
+        self._iterator = iterator
+
+    def __iter__(self) -> Iterator[Any]:
+        return self
+
+    def __next__(self) -> Any:
+        result = next(self._iterator)
+        key, value = next(self._items)
+        if type(value) not in SCALAR_TYPES:
+            _listener_of(self._mapping).on_value(key, value)
+        return result
+
+    def __reduce__(self) -> Any:
+        return self._iterator.__reduce__()
+
+
 class _View:
     """A view of a dict that reports each value as it is reached, so that looking at the first one stays cheap."""
 
@@ -290,14 +262,9 @@ class _View:
         return cls(mapping, view) if isinstance(view, _BUILT_IN_VIEWS) else view
 
     def _reporting(self, direction: Callable[[Any], Iterator[Any]]) -> Iterator[Any]:
-        listener = _listener_of(self._mapping)
-        listener.on_iteration()
-        is_items = isinstance(self, ItemsView)
+        _listener_of(self._mapping).on_iteration()
         kind: Any = OrderedDict if isinstance(self._mapping, OrderedDict) else dict
-        for key, value in direction(kind.items(self._mapping)):
-            if type(value) not in SCALAR_TYPES:
-                listener.on_value(key, value)
-            yield (key, value) if is_items else value
+        return _ReportingIterator(self._mapping, direction(kind.items(self._mapping)), direction(self._view))
 
     def __iter__(self) -> Iterator[Any]:
         return self._reporting(iter)
@@ -331,21 +298,13 @@ class _Items(_View, ItemsView[Any, Any]):
 
 
 # With `__iter__` overridden, `dict(rows)` and `rows.copy()` get each value through `__getitem__`.
-_hook(_DictHooks, "__iter__ __reversed__", _before_iteration)
-_hook(_DictHooks, "__contains__", _before_read)
-_hook(_DictHooks, "__delitem__", _before_deletion)
-_hook(_DictHooks, "pop", _before_pop)
-_hook(_DictHooks, "clear", _before_any_deletion)
+_hook(_DictHooks, "__iter__ __reversed__ popitem clear", _before_iteration)
+_hook(_DictHooks, "__contains__ __delitem__ pop", _before_read)
 _hook(_DictHooks, "__ior__", _before_update)
 
 
 class _SetHooks:
     __slots__ = ()
-
-    def pop(self: Any) -> Any:
-        member = super().pop()  # type: ignore[misc]
-        _listener_of(self).on_change(member, True)
-        return member
 
 
 def _for_each_member(before: Callable[[Any, Any], object]) -> Callable[..., tuple[Any, ...]]:
@@ -359,167 +318,12 @@ def _for_each_member(before: Callable[[Any, Any], object]) -> Callable[..., tupl
     return before_members
 
 
-_hook(_SetHooks, "__iter__", _before_iteration)
-_hook(_SetHooks, "__contains__", _before_read)
+_hook(_SetHooks, "__iter__ clear intersection_update __iand__", _before_iteration)
+_hook(_SetHooks, "__contains__ discard remove", _before_read)
 _hook(_SetHooks, "add", _before_write)
-_hook(_SetHooks, "discard remove", _before_deletion)
-_hook(_SetHooks, "clear intersection_update __iand__", _before_any_deletion)
 _hook(_SetHooks, "update __ior__ symmetric_difference_update __ixor__", _for_each_member(_before_write))
-_hook(_SetHooks, "difference_update __isub__", _for_each_member(_before_deletion))
+_hook(_SetHooks, "difference_update __isub__", _for_each_member(_before_read))
 _hook(_SetHooks, "intersection isdisjoint issuperset __and__ __rand__ __rsub__ __ge__", _for_each_member(_before_read))
-
-
-# --- lists and deques -------------------------------------------------------------------------------------------------
-
-
-class _SequenceHooks:
-    __slots__ = ()
-
-    def __getitem__(self: Any, index: Any) -> Any:
-        found = super().__getitem__(index)  # type: ignore[misc]
-        for value in found if isinstance(index, slice) else (found,):
-            _listener_of(self).on_value(None, value)
-        return found
-
-    def __setitem__(self: Any, index: Any, value: Any) -> None:
-        if isinstance(index, slice):
-            _listener_of(self).on_rewrite()
-        else:
-            with suppress(IndexError):  # the assignment raises it
-                old = super().__getitem__(index)  # type: ignore[misc]
-                _listener_of(self).on_step(partial(operator.setitem, self, index, old))
-        super().__setitem__(index, value)  # type: ignore[misc]
-
-    def __iter__(self: Any) -> Iterator[Any]:
-        return _reporting_values(self, super().__iter__())  # type: ignore[misc]
-
-    def __reversed__(self: Any) -> Iterator[Any]:
-        return _reporting_values(self, super().__reversed__())  # type: ignore[misc]
-
-    def insert(self: Any, index: Any, value: Any) -> None:
-        position = len(range(len(self))[:index])
-        super().insert(index, value)  # type: ignore[misc]
-        _listener_of(self).on_step(partial(operator.delitem, self, position))
-
-    def pop(self: Any, *index: Any) -> Any:
-        length = len(self)
-        value = super().pop(*index)  # type: ignore[misc]
-        position = range(length)[index[0] if index else -1]
-        _after_removal(self, position, value)
-        return value
-
-
-class _ListHooks(_SequenceHooks):
-    __slots__ = ()
-
-    def __add__(self: Any, other: Any) -> Any:
-        _before_all_values(self)
-        return super().__add__(other) if isinstance(other, list) else NotImplemented  # type: ignore[misc]
-
-    def __radd__(self: Any, other: Any) -> Any:
-        _before_all_values(self)
-        return NotImplemented  # the left operand goes on to concatenate
-
-
-class _DequeHooks(_SequenceHooks):
-    __slots__ = ()
-
-    def append(self: Any, value: Any) -> None:
-        is_full = len(self) == self.maxlen
-        inverse = partial(deque.appendleft, self, self[0]) if is_full else partial(deque.pop, self)
-        super().append(value)  # type: ignore[misc]
-        _listener_of(self).on_step(inverse)
-
-    def appendleft(self: Any, value: Any) -> None:
-        is_full = len(self) == self.maxlen
-        inverse = partial(deque.append, self, self[-1]) if is_full else partial(deque.popleft, self)
-        super().appendleft(value)  # type: ignore[misc]
-        _listener_of(self).on_step(inverse)
-
-    def popleft(self: Any) -> Any:
-        value = super().popleft()  # type: ignore[misc]
-        _after_removal(self, 0, value)
-        return value
-
-
-def _reporting_values(sequence: Any, values: Iterator[Any]) -> Iterator[Any]:
-    listener = _listener_of(sequence)
-    for value in values:
-        if type(value) not in SCALAR_TYPES:
-            listener.on_value(None, value)
-        yield value
-
-
-def _after_removal(sequence: Any, position: int, value: Any) -> None:
-    listener = _listener_of(sequence)
-    listener.on_step(lambda: sequence.insert(position, value))
-    listener.on_value(None, value)
-
-
-def _before_growth(sequence: list[Any], *args: Any) -> tuple[Any, ...]:
-    _listener_of(sequence).on_step(partial(operator.delitem, sequence, slice(len(sequence), None)))
-    return args
-
-
-def _before_rewrite(sequence: Any, *args: Any) -> tuple[Any, ...]:
-    _listener_of(sequence).on_rewrite()
-    return args
-
-
-def _before_all_values(sequence: Any, *args: Any) -> tuple[Any, ...]:
-    deque(sequence, maxlen=0)  # iterating reports them
-    return args
-
-
-_hook(_SequenceHooks, "copy", _before_all_values)
-_hook(_SequenceHooks, "__delitem__ __imul__ remove reverse clear", _before_rewrite)
-_hook(_ListHooks, "append extend __iadd__", _before_growth)
-_hook(_ListHooks, "sort", _before_rewrite)
-_hook(_DequeHooks, "extend __iadd__ extendleft rotate", _before_rewrite)
-
-
-@cache
-def _redirect_heap_functions() -> None:
-    """Report what `heapq` does to a list, since it bypasses the list's methods."""
-    for name in ("heapify", "heappush", "heappop", "heapreplace", "heappushpop"):
-        redirect(getattr(heapq, name), partial(_reporting_heap_function, name))
-
-
-def _reporting_heap_function(name: str, original: Function) -> Function:
-    def function(heap: Any, /, *args: Any) -> Any:
-        if (listener := _listeners.get(id(heap))) is None or not isinstance(heap, list):
-            return original(heap, *args)
-        if name == "heapify" or not heap:
-            listener.on_rewrite()
-        else:
-            listener.on_step(_inverse_of_heap_function(name, heap))
-        result = original(heap, *args)
-        listener.on_value(None, result)
-        return result
-
-    return function
-
-
-def _inverse_of_heap_function(name: str, heap: list[Any]) -> Callable[[], None]:
-    """Save the last item, and the path from the root to a leaf along which the function moves items."""
-    item = partial(list.__getitem__, heap)
-    length = len(heap)
-    end = length - 1 if name == "heappop" else length
-    position = (length - 1) // 2 if name == "heappush" else 0
-    while name != "heappush" and (left := 2 * position + 1) < end:
-        position = left if left + 1 == end or item(left) < item(left + 1) else left + 1
-    path = {position: item(position)}
-    while position:
-        position = (position - 1) // 2
-        path[position] = item(position)
-    last = item(-1)
-
-    def inverse() -> None:
-        heap[length - 1 :] = [last]
-        for position, value in path.items():
-            heap[position] = value
-
-    return inverse
 
 
 # --- the table behind a DiskDict --------------------------------------------------------------------------------------
@@ -540,7 +344,5 @@ _hook(_TableHooks, "get contains pop remove", _before_read)
 _HOOKS: Final[dict[type, type]] = {
     dict: _DictHooks,
     set: _SetHooks,
-    list: _ListHooks,
-    deque: _DequeHooks,
     StoredTable: _TableHooks,
 }
