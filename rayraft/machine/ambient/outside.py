@@ -32,7 +32,7 @@ _EVENTS = frozenset(
         *("subprocess.Popen", "os.fork", "os.forkpty", "os.kill", "os.posix_spawn", "os.system"),
     }
 )
-_CONSTANT_PATHS = (os.devnull, LOCAL_ZONE_FILE, "/etc/timezone", ZONE_DIRECTORY, *zoneinfo.TZPATH)
+_CONSTANT_PATHS = (os.devnull, LOCAL_ZONE_FILE, "/etc/timezone", str(ZONE_DIRECTORY), *zoneinfo.TZPATH)
 _helpers = WeakSet[threading.Thread]()  # the threads that commands have started, which a pool keeps for later ones
 
 
@@ -70,4 +70,4 @@ def _is_repeatable(event: str, args: tuple[Any, ...]) -> bool:
     if event not in _READING_EVENTS:
         return False
     path = os.path.abspath(name)
-    return is_installed_file(path) or any(map(Path(path).is_relative_to, _CONSTANT_PATHS))
+    return is_installed_file(path) or any(Path(path).is_relative_to(each) for each in _CONSTANT_PATHS)
