@@ -66,9 +66,9 @@ class StateDiverged(RayraftError):
 
 
 class ReplayRefused(StateDiverged):
-    """Replaying the log might not give the acknowledged state, because packages or a command's outcome have changed.
+    """Replaying the log gives other results or another state than at first, or might with the installed packages.
 
-    The message names the command and the packages. The data is intact, and opens with the old packages.
+    The data is intact. The message names the difference, and the ``replay_check`` that accepts it.
     """
 
 

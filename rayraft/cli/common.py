@@ -151,7 +151,8 @@ ReplayCheckOption = Annotated[
     ReplayCheckChoice | None,
     typer.Option(
         help="What a replay of the log may accept, as in the setting replay_check: outcomes accepts changed "
-        "packages, and off also changed outcomes, which can lose acknowledged writes."
+        "packages, results and states, and off also a command that raises only now or only at first. Both can lose "
+        "acknowledged writes."
     ),
 ]
 JsonFlag = Annotated[bool, flag("--json", help="Print the output as JSON.")]

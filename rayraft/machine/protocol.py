@@ -173,7 +173,7 @@ class StateMachine(Protocol):
         """The same for `tagged_digest`."""
 
     def tagged_digest(self) -> bytes:
-        """Return a hash like `digest`, and one more byte: `HAS_ENUMS` if the state holds enum members, or else 0."""
+        """Return a hash like `digest`, then one without the images if there are any, and a byte of flags."""
 
     def object_digest(self) -> bytes:
         """Return a hash of the object alone, which a group restored from a backup shares."""

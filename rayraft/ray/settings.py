@@ -100,8 +100,8 @@ class Settings:
     max_replay_time: float | None = 1.0
     # Whether leadership moves to a voter that would serve most calls clearly faster, such as one in the callers' zone.
     follow_workload: bool = True
-    # What stops a replay of the log. "strict": a changed package, or a command with another outcome than at first.
-    # "outcomes": only the latter. "off": nothing, which can lose acknowledged writes.
+    # What stops a replay of the log. "strict": a changed package, or any difference from the first execution.
+    # "outcomes": only a change in which commands raise. "off": nothing. Both can lose acknowledged writes.
     replay_check: ReplayCheckLevel = "strict"
 
     if TYPE_CHECKING:  # the constructor also takes a timedelta, but the fields are always numbers

@@ -159,6 +159,8 @@ class DivergenceCheck:
     def compare(self) -> None:
         """Collect this node's finished state digest. On the leader, also investigate a mismatch with no majority."""
         self._poll_digester()
+        if self._comparison.holds_replay:
+            self._release_replay_if_judged()
         divergence = self._health.divergence
         if divergence is not None and not divergence.by_majority and not divergence.culprit and self._raft.is_leader:
             self._investigate_divergence(divergence)
@@ -280,6 +282,16 @@ class DivergenceCheck:
         self.digester.start(self._machine.tagged_digest, self._apply_pause.at(self._digested_index))
         self._paused_for_last_digest = self._apply_pause.pause_count > pauses_before
 
+    def _release_replay_if_judged(self) -> None:
+        """Let new entries be applied once this node has its digest, or the replay has brought none to compare with."""
+        comparison = self._comparison
+        is_replayed = self._raft.log.applied >= self._replay_check.stored_index
+        _, verdict = comparison.early_verdict or (0, None)
+        has_logged_digest = isinstance(verdict, TaggedVerdict) and bool(verdict.reports or verdict.digests)
+        if self._raft.id in comparison.digests or (is_replayed and not has_logged_digest):
+            comparison.holds_replay = False
+            self._raft.apply_limit = min(self._apply_pause.last_applicable_index, self.apply_limit)
+
     def _poll_digester(self) -> None:
         """Collect this node's finished state digest, and compare it with the other digests if they have arrived."""
         try:
@@ -305,9 +317,6 @@ class DivergenceCheck:
             if flags & HAS_ENUMS:  # such a digest needs a tag, because old logs may hash enums differently
                 comparison.tags.setdefault(self._raft.id, ENUMS_TAG)
         comparison.digests[self._raft.id] = digest or None
-        if comparison.holds_replay:
-            comparison.holds_replay = False
-            self._lift_apply_limit()
         if comparison.early_verdict is not None:  # the verdict arrived first, and has waited for this digest
             verdict_index, verdict = comparison.early_verdict
             comparison.early_verdict = None

@@ -74,6 +74,8 @@ class Table:
 
 
 class Tables(Notes):
+    """`tests.releases.images` has stored its digest, which covers its attributes and the name of `Table`."""
+
     def __init__(self) -> None:
         super().__init__()
         self.table = Table()
@@ -188,6 +190,16 @@ def test_leader_does_not_serve_before_its_digest_is_ready(monkeypatch: pytest.Mo
     group.until(lambda: answers)
     assert status_of(answers) is Status.FAILED
     assert refusals(group)
+
+
+def test_leader_does_not_wait_for_a_digest_that_has_no_verdict(monkeypatch: pytest.MonkeyPatch) -> None:
+    group = Agreeing(Notes, voters=(1,))
+    group.call("note")
+    monkeypatch.setattr(InlineReader, "poll", lambda self: None)
+    group[1].raft.propose_digest()
+    group.call("note")
+    group.restart_all()
+    assert group.state() == ["first", "first"]
 
 
 def test_built_in_class_opens_after_its_memory_was_wrong() -> None:
