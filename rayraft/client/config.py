@@ -29,12 +29,12 @@ class ClientConfig:
     # Maximum requests in flight. Beyond `window`, a request is sent only when as much data is queued as is in flight,
     # and at least `packet_bytes` or `packet_calls`. Values above 128, the protocol's limit, act as 128.
     max_window: int = 8
-    packet_bytes: int = 192 << 10
+    packet_bytes: int = 192 << 10  # this and `request_bytes` also count expected results (`CallLane`)
     packet_calls: int = 2_000
     # Queued calls are sent in requests of this size. Larger requests cost less overhead; smaller ones complete sooner.
     request_bytes: int = 512 << 10
     # Limits on a client's pending calls. Beyond them, callers block, and raise Overloaded after their timeout.
-    max_open_bytes: int = 64 << 20
+    max_open_bytes: int = 64 << 20  # also limits the expected results of the requests in flight
     max_open_calls: int = 200_000
     max_call_bytes: int = DEFAULT_MAX_CALL_BYTES  # also for each command of a batch
     # A request is retried after this long without a reply.

@@ -18,7 +18,7 @@ from asyncio import _get_running_loop as running_loop
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol, cast
 from uuid import UUID
@@ -47,7 +47,7 @@ from rayraft.machine.ambient.submissions import refuse_call_to_group
 from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.api.guards import WAITING_METHODS_KEY
 from rayraft.machine.calls import KEY_PROBE, encode_call, encode_fenced
-from rayraft.machine.pickling.arguments import SealedArguments
+from rayraft.machine.pickling.arguments import SealedArguments, SizeCheck
 from rayraft.machine.sharding.shard import THIS_SHARD_ONLY, Elsewhere, encode_broadcast
 from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
 
@@ -55,6 +55,9 @@ if TYPE_CHECKING:
     from typing_extensions import Self
 
     from rayraft.machine import typed
+
+_OWNING_COMMANDS = frozenset({"compare_and_swap", "put", "put_if"})
+_STORE_COMMANDS = frozenset({"commit", "follow", "put_if"})  # identify a `KeyValue`, or a subclass
 
 
 class Group(Protocol):
@@ -490,8 +493,8 @@ def _call_encoder(fence: str, key: IdempotencyKey | None = None) -> Callable[...
     if key is not None:
         encode = _call_encoder(fence)
 
-        def encode_with_key(name: str, args: tuple[Any, ...], kwargs: dict[str, Any], sealed: Any) -> bytes:
-            return key.wrap(encode(name, args, kwargs, sealed), name, args, kwargs)
+        def encode_with_key(name: str, args: tuple[Any, ...], kwargs: dict[str, Any], *rest: Any) -> bytes:
+            return key.wrap(encode(name, args, kwargs, *rest), name, args, kwargs)
 
         return encode_with_key
     if not fence:
@@ -504,9 +507,9 @@ def _encode_single_shard(*call: Any) -> bytes:
     return encode_broadcast(encode_call(*call), THIS_SHARD_ONLY)
 
 
-def _resolve_owned_argument(kwargs: dict[str, Any]) -> dict[str, Any]:
-    """Replace an ``owned=True`` argument with this process's name, so the object knows the key's owner."""
-    if kwargs.get("owned") is True:
+def _resolve_owned_argument(group: Group, name: str, kwargs: dict[str, Any]) -> dict[str, Any]:
+    """Replace ``owned=True`` with this process's name in a write to a `KeyValue`, so that it knows the key's owner."""
+    if kwargs.get("owned") is True and name in _OWNING_COMMANDS and group.commands >= _STORE_COMMANDS:
         return {**kwargs, "owned": this_process()}
     return kwargs
 
@@ -554,12 +557,13 @@ class Method:
             reads = handle._reads
             encode = _encode_single_shard if handle._single_shard else encode_call
         sealed = handle._group.sealed.get(name, {})  # the arguments that are pickled separately
+        check: SizeCheck = partial(check_call_size, handle._access.config)
         owner = handle._access.owner
         call = handle._access.bind_call(timeout_s)
         # All that `remote` and `__call__` need is packed into one attribute each, because lookups are several times
         # slower on a class with ``__getattr__``.
-        self._send_parameters = (send, encode, name, sealed, timeout_s, reads, owner)
-        self._call_parameters = (call, encode, name, sealed, timeout_s, reads, owner)
+        self._send_parameters = (send, encode, name, sealed, check, timeout_s, reads, owner)
+        self._call_parameters = (call, encode, name, sealed, check, timeout_s, reads, owner)
 
     def _with_key(self, key: IdempotencyKey) -> Method:
         """Return this method of a `keyed` handle."""
@@ -594,10 +598,10 @@ class Method:
         method = handle._method(self._name)
         self._target = (client, method)
         # Replace the encoder with one that raises Elsewhere, so that later calls come straight here.
-        send, _, name, sealed, timeout_s, reads, owner = self._send_parameters
+        send, _, name, sealed, check, timeout_s, reads, owner = self._send_parameters
         call, *_ = self._call_parameters
-        self._send_parameters = (send, reject_call, name, sealed, timeout_s, reads, owner)
-        self._call_parameters = (call, reject_call, name, sealed, timeout_s, reads, owner)
+        self._send_parameters = (send, reject_call, name, sealed, check, timeout_s, reads, owner)
+        self._call_parameters = (call, reject_call, name, sealed, check, timeout_s, reads, owner)
         return method
 
     def remote(self, *args: Any, **kwargs: Any) -> Result:
@@ -612,10 +616,10 @@ class Method:
             workflow = caller_interceptor()
             if workflow:
                 return workflow.send_method(self, self._settings.group, args, kwargs)  # type: ignore[no-any-return]
-        send, encode, name, sealed, timeout_s, reads, owner = self._send_parameters
+        send, encode, name, sealed, check, timeout_s, reads, owner = self._send_parameters
         try:
-            resolved_kwargs = _resolve_owned_argument(kwargs) if kwargs else kwargs
-            return send(encode(name, args, resolved_kwargs, sealed), timeout_s, reads, owner)
+            resolved_kwargs = _resolve_owned_argument(self._settings.group, name, kwargs) if kwargs else kwargs
+            return send(encode(name, args, resolved_kwargs, sealed, check), timeout_s, reads, owner, name)
         except Elsewhere:  # the object has been sharded
             method = self._redirected()
         return method.remote(*args, **kwargs)
@@ -627,9 +631,9 @@ class Method:
 
         ``waits`` means that the caller will block on the result immediately.
         """
-        send, encode, name, sealed, timeout_s, reads, owner = self._send_parameters
-        call = mark(encode(name, args, _resolve_owned_argument(kwargs), sealed))
-        return send(call, timeout_s, reads, owner, waits=waits)
+        send, encode, name, sealed, check, timeout_s, reads, owner = self._send_parameters
+        call = mark(encode(name, args, _resolve_owned_argument(self._settings.group, name, kwargs), sealed, check))
+        return send(call, timeout_s, reads, owner, name, waits=waits)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Send the call, wait for the reply, and return the method's return value.
@@ -643,10 +647,10 @@ class Method:
             workflow = caller_interceptor()
             if workflow:
                 return workflow.call_method(self, self._settings.group, args, kwargs)
-        call, encode, name, sealed, timeout_s, reads, owner = self._call_parameters
+        call, encode, name, sealed, check, timeout_s, reads, owner = self._call_parameters
         try:
-            resolved_kwargs = _resolve_owned_argument(kwargs) if kwargs else kwargs
-            return call(encode(name, args, resolved_kwargs, sealed), timeout_s, reads, owner)
+            resolved_kwargs = _resolve_owned_argument(self._settings.group, name, kwargs) if kwargs else kwargs
+            return call(encode(name, args, resolved_kwargs, sealed, check), timeout_s, reads, owner)
         except Elsewhere:  # the object has been sharded
             method = self._redirected()
         return method(*args, **kwargs)
@@ -706,10 +710,10 @@ class TracedCommand(Method):
         return method(*args, **kwargs)
 
     def _send_traced(self, tracing: CommandTrace, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Result:
-        send, encode, name, sealed, timeout_s, reads, owner = self._send_parameters
-        call = encode(name, args, _resolve_owned_argument(kwargs), sealed)
+        send, encode, name, sealed, check, timeout_s, reads, owner = self._send_parameters
+        call = encode(name, args, _resolve_owned_argument(self._settings.group, name, kwargs), sealed, check)
         tracing.record_encoded()
-        return send(call, timeout_s, reads, owner, waits=tracing.caller_waits, tracing=tracing)
+        return send(call, timeout_s, reads, owner, name, waits=tracing.caller_waits, tracing=tracing)
 
 
 class WaitingMethod(Method):
@@ -758,8 +762,8 @@ def start_waiting_call(locate: Callable[..., Method], args: tuple[Any, ...], kwa
 
     while True:
         method = locate(args, kwargs)
-        _, encode, name, sealed, timeout_s, reads, _ = method._send_parameters
-        encoded = encode(name, args, _resolve_owned_argument(kwargs), sealed)
+        _, encode, name, sealed, check, timeout_s, reads, _ = method._send_parameters
+        encoded = encode(name, args, _resolve_owned_argument(method._settings.group, name, kwargs), sealed, check)
         deadline = time.monotonic() + timeout_s
         call = WaitingCall(name, encoded, reads, method._settings, locate_settings, deadline)
         result = WaitingResult(call)
@@ -881,7 +885,8 @@ class Batch:
 
         # The functions below do not refer to ``self``, because a reference cycle would keep the commands in memory.
         block = self._block
-        config = self._access.config
+        group = self._group
+        check = partial(check_call_size, self._access.config)
         packet = self._packet
         timeout_s = self._timeout_s
         owner = self._access.owner
@@ -900,9 +905,9 @@ class Batch:
         def add(*args: Any, **kwargs: Any) -> Result:
             block.admit_command()
             if kwargs:
-                kwargs = _resolve_owned_argument(kwargs)
-            call = encode(name, args, kwargs, sealed)
-            check_call_size(len(call), config)
+                kwargs = _resolve_owned_argument(group, name, kwargs)
+            call = encode(name, args, kwargs, sealed, check)
+            check(len(call))
             check_batch_size(packet, len(call))
             return packet.add(call, timeout_s, owner)
 

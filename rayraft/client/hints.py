@@ -13,6 +13,7 @@ from types import FrameType
 from typing import Any, NoReturn
 
 from rayraft.errors import BadCall
+from rayraft.machine.pickling.arguments import CallTooLarge
 
 CACHE_OPCODE = 0  # the opcode of the inline cache entries after an instruction, since Python 3.11
 GET_AWAITABLE = dis.opmap["GET_AWAITABLE"]
@@ -100,8 +101,8 @@ def cannot_set_attribute_error(group: str, name: str) -> AttributeError:
 
 def call_too_large_error(size: int, limit: int) -> BadCall:
     enough = 1 << size.bit_length()
-    return BadCall(
-        f"the arguments of this call take {size} bytes, which is above the limit of {limit} "
+    return CallTooLarge(
+        f"the arguments of this call take {size} bytes or more, which is above the limit of {limit} "
         "(ClientConfig.max_call_bytes), so nothing was sent. Split them across several calls: every node holds a "
         "call in memory several times, and serves no other clients while it runs. Alternatively, raise the "
         f"limit with rayraft.connect(name, config=rayraft.ClientConfig(max_call_bytes={enough})), or pass "

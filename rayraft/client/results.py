@@ -143,6 +143,7 @@ class Packet(Struct, eq=False, weakref=True):
     calls: list[bytes] = []  # includes withdrawn calls, so that positions are stable
     sent_call_count: int = 0  # the number of calls not withdrawn
     size: int = 0
+    call_counts: dict[str, int] = {}  # by method, from which its lane estimates the size of the reply
     sealed: bool = False
     max_timeout: float = 0.0  # the longest timeout of its calls, in seconds
     deadline: float = inf

@@ -46,6 +46,8 @@ from rayraft.machine.pickling.arguments import (
     PICKLE_PROTOCOL,
     PLAIN_SCALARS,
     PLAIN_TYPES,
+    CallTooLarge,
+    SizeCheck,
     is_flat_container,
     seal_argument,
     serialization_error,
@@ -249,28 +251,54 @@ def _new_prefixes() -> Prefixes | None:
     return {} if APPLY_CONTEXT.services is None else None
 
 
+def _least_size(values: Iterable[Any]) -> int:
+    """Return the bytes that values take at least, if each `_fits_msgpack`."""
+    size = 0
+    for value in values:
+        kind = type(value)
+        if kind is Sealed:
+            size += len(value.data)
+        elif kind is list or kind is dict:
+            size += _least_size(value.values() if kind is dict else value)
+        else:
+            size += length_hint(value)
+    return size
+
+
 def encode_call(
-    method: str, args: tuple[Any, ...], kwargs: dict[str, Any], sealed: Mapping[int | str, bool] = {}
+    method: str,
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
+    sealed: Mapping[int | str, bool] = {},
+    check_size: SizeCheck | None = None,
 ) -> bytes:
     """Encode a method call, pre-pickling the arguments listed in ``sealed``. Raise BadCall if that fails.
 
     ``sealed`` is keyed by argument position and name. True seals each value of a dict, and False the whole argument.
     The special key `PLAIN_SCALARS` instead asks for strings and numbers of other classes to be sent as built-in ones.
+    ``check_size`` can refuse a large call before its data is copied. The process may lack the memory for that, and
+    msgspec then crashes.
 
     Every call passes through here, so the steps are inline.
     """
     is_plain = not kwargs  # whether MessagePack can encode the call as it is
+    size = 0  # that the call takes at least
     if is_plain:
         for each in args:
-            if type(each) not in PLAIN_TYPES and not is_flat_container(each):
-                is_plain = False
-                break
+            kind = type(each)
+            if kind is str or kind is bytes:
+                size += len(each)
+            elif kind not in PLAIN_TYPES:
+                if not is_flat_container(each):
+                    is_plain = False
+                    break
+                size += sum(map(length_hint, each.values() if kind is dict else each))
 
     # Seal the arguments that only clients unpickle. A method marked with PLAIN_SCALARS has none.
     shares_prefixes = False
     if sealed and not is_plain and PLAIN_SCALARS not in sealed:
         prefixes = _new_prefixes()
-        dumps = partial(pickle_sealed, prefixes)
+        dumps = partial(pickle_sealed, prefixes, check_size=check_size)
         args = tuple(seal_argument(method, position, argument, sealed, dumps) for position, argument in enumerate(args))
         kwargs = {name: seal_argument(method, name, argument, sealed, dumps) for name, argument in kwargs.items()}
         if kwargs.get("ttl") is not None:  # only a built-in store's methods have ``sealed``
@@ -281,6 +309,10 @@ def encode_call(
     if is_plain or (
         not kwargs and not shares_prefixes and all(map(_fits_msgpack_in_store if sealed else _fits_msgpack, args))
     ):
+        if not is_plain:
+            size = _least_size(args)
+        if size > LARGE_CALL_BYTES and check_size is not None:
+            check_size(size)
         try:
             return _encode_msgpack((method, *args))
         except (OverflowError, UnicodeEncodeError):  # only pickle handles ints over 64 bits and lone surrogates
@@ -295,10 +327,12 @@ def encode_call(
     if shares_prefixes:
         pickler_class = SharedPrefixPickler
     try:
-        parts = pickle_argument(pickler_class, _new_prefixes(), (method, args, kwargs))
+        parts = pickle_argument(pickler_class, _new_prefixes(), (method, args, kwargs), check_size)
         size = sum(map(len, parts))
         if size > LARGE_CALL_BYTES:  # writing the header here saves the encoder's copy
             return join([_BINARY_HEADER.pack(_BINARY_TAG, size), *parts])
+    except CallTooLarge:
+        raise
     except Exception as error:
         raise serialization_error(method, [*enumerate(args, 1), *kwargs.items()], error) from error
     return _encode_msgpack(b"".join(parts))

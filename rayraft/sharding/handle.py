@@ -283,8 +283,9 @@ class ShardedMethod:
                 method = known[1] if known and known[0] is routing else self._method(routing, owner)
                 if kwargs or type(method) is not Method:
                     return method.remote(*args, **kwargs)
-                send, encode, name, sealed, timeout_s, reads, caller = method._send_parameters  # inlines `remote`
-                return send(encode(name, args, kwargs, sealed), timeout_s, reads, caller)
+                # This inlines `Method.remote`.
+                send, encode, name, sealed, check, timeout_s, reads, caller = method._send_parameters
+                return send(encode(name, args, kwargs, sealed, check), timeout_s, reads, caller, name)
             except Elsewhere:
                 self._router.wait_for_new_routing(routing, timeout_of(self._handle))
 
@@ -338,8 +339,8 @@ class ShardedMethod:
         try:
             return method.marked(SplittableCall, args, kwargs)
         except Elsewhere:  # other parts were already sent and must not be resent
-            _, encode, name, sealed, timeout_s, reads, _ = method._send_parameters
-            call = SplittableCall(encode(name, args, kwargs, sealed))
+            _, encode, name, sealed, check, timeout_s, reads, _ = method._send_parameters
+            call = SplittableCall(encode(name, args, kwargs, sealed, check))
             return self._router.send(call, reads, timeout_s, provider_of(method).durability)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:

@@ -119,7 +119,7 @@ class WaitingRoom:
     def _admit(self, call: WaitingCall) -> None:
         """Wait until a new call is within the limits, or raise. Hold the lock."""
         config = self._client.config
-        check_call_size(len(call.encoded), config)
+        check_call_size(config, len(call.encoded))
         deadline = call.deadline
         if running_loop() is not None:
             deadline = min(deadline, time.monotonic() + MAX_LOOP_BLOCK_SECONDS)

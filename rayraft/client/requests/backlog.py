@@ -15,16 +15,17 @@ from rayraft.client.requests.node_errors import NodeErrors, copy_error
 from rayraft.client.requests.thread import ClientThread
 from rayraft.client.results import Packet
 from rayraft.errors import BadCall, Overloaded
+from rayraft.machine.pickling.arguments import CallTooLarge
 
 MAX_LANES = 16  # query lanes; beyond this, idle ones are dropped
 FRAMING_BYTES_PER_CALL = 5  # the most that a request adds to an encoded call
 
 
-def check_call_size(size: int, config: ClientConfig) -> None:
+def check_call_size(config: ClientConfig, size: int) -> None:
     """Raise BadCall if an encoded call of ``size`` bytes must not be sent."""
     if size > MAX_REQUEST_BYTES:
-        raise BadCall(
-            f"the arguments of this call take {size} bytes, but no request can be larger than "
+        raise CallTooLarge(
+            f"the arguments of this call take {size} bytes or more, but no request can be larger than "
             f"{MAX_REQUEST_BYTES >> 20:,} MiB, so nothing was sent. Split them across several calls"
         )
     if size > config.max_call_bytes:

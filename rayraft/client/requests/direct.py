@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from rayraft.client.endpoints import PendingReply
 from rayraft.client.process.owner import CallOwner
-from rayraft.client.requests.lane import CallLane, SentRequest
+from rayraft.client.requests.lane import ANY_METHOD, CallLane, SentRequest
 from rayraft.client.results import Packet
 from rayraft.machine.pickling.portable import THIS_PYTHON
 from rayraft.machine.wire.requests import Status
@@ -53,6 +53,7 @@ class DirectCall(Struct, eq=False):
         """Return the state that the general path would have for this call."""
         packet = Packet(self.lane.node_errors, deadline=self.began_at + self.timeout_s, reader=self.reader)
         packet.add(self.call, self.timeout_s, self.owner)
+        packet.call_counts[ANY_METHOD] = 1
         packet.seal()
         packet.mark_retrieved()  # the caller gets any error, so it is not logged
         sent = SentRequest(self.number, [packet], self.data, self.first_sent_at, self.began_at)
@@ -79,7 +80,7 @@ class DirectCall(Struct, eq=False):
                         if lane.reads is None:
                             client.session.used_at = self.first_sent_at  # the session was alive then
                         else:
-                            lane.record_reply_size(len(self.data), len(answer))
+                            lane.result_bytes[ANY_METHOD] = len(answer)
                         self.reader = None
                         # One statement, so that Ctrl-C arrives either before or after it.
                         self.answer, backlog.direct_call, backlog.calls, backlog.size = answer, None, 0, 0

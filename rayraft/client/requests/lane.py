@@ -21,7 +21,8 @@ from rayraft.machine.wire.requests import MAX_REQUESTS_IN_FLIGHT, encode_queries
 from rayraft.machine.wire.spans import LeaderSteps
 from rayraft.raft.types import NO_NODE, NodeId
 
-REPLY_SIZE_SMOOTHING = 4  # roughly how many recent replies the reply size estimate averages over
+ANY_METHOD = ""  # stands for the methods of queries and of blocking commands, which share one estimate of their results
+COMMAND_RESULT_DISCOUNT = 16  # their bytes count this many times less, because commands gain from one shared sync
 # How long a `Coalescer` waits: a base delay, an increment per caller (callers are woken one at a time), and a cap.
 # A call to a node takes a few milliseconds.
 BASE_DELAY_SECONDS, DELAY_PER_CALLER_SECONDS, MAX_DELAY_SECONDS = 0.001, 0.0001, 0.008
@@ -39,6 +40,7 @@ class SentRequest(RetryState):
     data: bytes
     first_sent_at: float  # `uptime` when the commands were first sent; the group applied them after that
     last_sent_at: float = 0.0  # `time.monotonic` at the latest attempt
+    round_trip_bytes: int = 0  # of its calls and their expected results
     stale_nodes: frozenset[NodeId] = frozenset()  # nodes whose state may be older than the query allows
     outcome: Reply | BaseException | None = None
     traces: Sequence[CommandTrace] = ()  # one per traced command
@@ -132,6 +134,8 @@ class CallLane:
        ``queued_packets``.
     2. At most `MAX_REQUESTS_IN_FLIGHT` requests are in flight, whatever the configured window.
     3. A packet in ``held_commands`` keeps its place in the lane, so it also holds up the later ones.
+    4. The limits on packets and requests count each call with the result that its method is expected to return. A
+       node holds all results of a request at once, so a method counts as filling a packet until it has had a reply.
     """
 
     node_errors: NodeErrors
@@ -148,7 +152,7 @@ class CallLane:
     from_any_node: bool = False
     direct_prefix: bytes = b""  # what precedes a lone query in a request, if the direct path may send it
     deferred_request_count: int = 0  # requests in ``sent`` that a node has deferred; they do not hold up other queries
-    round_trip_size_ratio: float = 1.0  # request plus reply bytes per request byte, since query replies can be large
+    result_bytes: dict[str, int] = field(default_factory=lambda: {ANY_METHOD: 0})  # expected of a call, discounted
 
     def __post_init__(self) -> None:
         self.current_packet = Packet(self.node_errors)
@@ -167,7 +171,7 @@ class CallLane:
         """Return a packet with room for a query that must wait for ``commands``."""
         if self.held_queries and self.held_queries[-1].commands == commands:
             last = self.held_queries[-1].packet
-            is_small = last.size * self.round_trip_size_ratio < config.packet_bytes
+            is_small = self.round_trip_bytes(last, config) < config.packet_bytes
             if is_small and len(last.calls) < config.packet_calls and self.may_extend_held_packet and not last.sealed:
                 return last
         self.held_queries.append(held := HeldQueries(Packet(self.node_errors), commands))
@@ -243,39 +247,55 @@ class CallLane:
         for packet in self.queued_packets:
             if packet in held:
                 break
-            if packets and (size + packet.size) * self.round_trip_size_ratio > config.request_bytes:
+            size += self.round_trip_bytes(packet, config)
+            if packets and size > config.request_bytes:
                 break
             packets.append(packet)
-            size += packet.size
         return packets
 
     def _is_window_full(self, config: ClientConfig) -> bool:
-        if len(self.sent_requests) >= MAX_REQUESTS_IN_FLIGHT:
+        results = sum(sent.round_trip_bytes - len(sent.data) for sent in self.sent_requests.values())
+        if len(self.sent_requests) >= MAX_REQUESTS_IN_FLIGHT or results * self._discount > config.max_open_bytes:
             return True
         if len(self.sent_requests) < config.max_window:
             return False
         if not self.pacer.interval:
             return True
-        in_flight = sum(len(sent.data) for sent in self.sent_requests.values()) * self.round_trip_size_ratio
-        return in_flight >= config.max_window * config.request_bytes + self.pacer.bandwidth_delay_bytes
+        return self._bytes_in_flight() >= config.max_window * config.request_bytes + self.pacer.bandwidth_delay_bytes
 
     def _has_enough_queued(self, config: ClientConfig) -> bool:
         """Return whether enough calls are queued to justify another concurrent request."""
-        in_flight = sum(len(sent.data) for sent in self.sent_requests.values())
-        enough = min(
-            max(config.packet_bytes / self.round_trip_size_ratio, in_flight),
-            config.request_bytes / self.round_trip_size_ratio,
-        )
+        enough = min(max(config.packet_bytes, self._bytes_in_flight()), config.request_bytes)
         size = calls = 0
         for packet in self.queued_packets:
-            size, calls = size + packet.size, calls + len(packet.calls)
+            size += self.round_trip_bytes(packet, config)
+            calls += len(packet.calls)
             if size >= enough or calls >= config.packet_calls:
                 return True
         return False
 
-    def record_reply_size(self, request: int, reply: int) -> None:
-        """Update the reply size estimate from the sizes of a query and its reply, in bytes."""
-        self.round_trip_size_ratio += (1.0 + reply / request - self.round_trip_size_ratio) / REPLY_SIZE_SMOOTHING
+    @property
+    def _discount(self) -> int:
+        return COMMAND_RESULT_DISCOUNT if self.reads is None else 1
+
+    def _bytes_in_flight(self) -> int:
+        return sum(sent.round_trip_bytes for sent in self.sent_requests.values())
+
+    def round_trip_bytes(self, packet: Packet, config: ClientConfig) -> int:
+        """Return the size of a packet's calls and of their expected results."""
+        size = packet.size
+        for method, count in packet.call_counts.items():
+            size += count * self.result_bytes.get(method, config.packet_bytes)
+        return size
+
+    def record_reply_size(self, packets: list[Packet], size: int) -> None:
+        """Expect the worst of each method: that its calls made the whole reply. An estimate falls only gradually."""
+        counts: dict[str, int] = {}
+        for packet in packets:
+            for method, count in packet.call_counts.items():
+                counts[method] = counts.get(method, 0) + count
+        for method, count in counts.items():
+            self.result_bytes[method] = max(size // (count * self._discount), self.result_bytes.get(method, 0) // 2)
 
     def in_flight(self, first: float = -inf) -> list[Packet]:
         """Return the packets of the requests numbered ``first`` and above, in order."""

@@ -28,6 +28,7 @@ from rayraft.client.results import Packet
 from rayraft.machine.wire.requests import Consistency
 
 Tracked = TypeVar("Tracked")
+MAX_COPIED_PACKETS = 32
 
 
 class OwnCommands(Struct, gc=False):
@@ -51,8 +52,9 @@ class ThreadCalls(threading.local):
 
 
 thread_calls = ThreadCalls()
-# Tasks share a mapping, so it is replaced and never changed. The keys are weak because a thread may never call again.
-_pending: ContextVar[Mapping[ref[Packet], OwnCommands]] = ContextVar("rayraft_commands", default=MappingProxyType({}))
+# Tasks share a mapping, so it is replaced and not changed. A large one is extended instead, which only makes the other
+# tasks wait for more commands. The keys are weak because a thread may never call again.
+_pending: ContextVar[dict[ref[Packet], OwnCommands]] = ContextVar("rayraft_commands", default={})  # noqa: B039
 tracked_commands = _pending.get
 # The same for queries, with the scope of each packet.
 _queries: ContextVar[Mapping[ref[Packet], object]] = ContextVar("rayraft_queries", default=MappingProxyType({}))
@@ -63,15 +65,24 @@ def track_command(packet: Packet, scope: object, timeout_s: float) -> None:
     """Record that the caller has added a command to ``packet`` and does not wait for it."""
     pending, key, timeout_at = tracked_commands(), ref(packet), monotonic() + timeout_s
     if key not in pending:
-        updated = {key: _track_in_thread(key, scope, timeout_at)}
-        for other in pending:  # `_without_completed`, inlined because a coroutine gets here on every call
-            if (earlier := other()) is not None and not earlier.done:
-                updated[other] = pending[other]
-        _pending.set(updated)
+        own = _track_in_thread(key, scope, timeout_at)
+        if _is_cleanup_due(len(pending)):
+            updated = {key: own}
+            for other in [*pending]:  # `_without_completed`, inlined because a coroutine gets here on every call
+                if (earlier := other()) is not None and not earlier.done:
+                    updated[other] = pending[other]
+            _pending.set(updated)
+        else:
+            pending[key] = own
         if unawaited.is_recording:
             unawaited.record_unawaited(packet)
     elif timeout_at > (own := pending[key]).timeout_at:
         own.timeout_at = timeout_at
+
+
+def _is_cleanup_due(packets: int) -> bool:
+    """Commands with large results have a packet each, so a pass for each new one would take quadratic time."""
+    return packets < MAX_COPIED_PACKETS or packets.bit_count() == 1
 
 
 def _track_in_thread(key: ref[Packet], scope: object, timeout_at: float) -> OwnCommands:
@@ -79,7 +90,7 @@ def _track_in_thread(key: ref[Packet], scope: object, timeout_at: float) -> OwnC
     own = OwnCommands(scope, timeout_at)
     commands = thread_calls.commands_after_replies if is_resumed_by_reply() else thread_calls.commands
     known = commands.get(key)
-    if known is None:
+    if known is None and _is_cleanup_due(len(commands)):
         _drop_completed(commands)
     if known is None or known.timeout_at < timeout_at:
         commands[key] = own
@@ -112,8 +123,8 @@ def _queries_in(pending: Mapping[ref[Packet], object], scope: object) -> list[Pa
 
 def earlier_commands(scope: object) -> list[Packet]:
     """Return the caller's pending commands in one client."""
-    pending = _without_completed(_pending.get())
-    _pending.set(pending)
+    pending = _without_completed(_pending.get().copy())
+    _pending.set(pending.copy())
     return _commands_in(pending, scope)
 
 

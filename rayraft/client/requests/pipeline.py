@@ -27,7 +27,7 @@ from rayraft.client.process.owner import CallOwner
 from rayraft.client.reads import LINEARIZABLE, Reads
 from rayraft.client.requests.backlog import Backlog, check_call_size
 from rayraft.client.requests.direct import MAX_DIRECT_BYTES, ONLY_CALL, DirectCall, DirectRoute
-from rayraft.client.requests.lane import MAX_HELD_COMMAND_PACKETS, CallLane, HeldQueries, SentRequest
+from rayraft.client.requests.lane import ANY_METHOD, MAX_HELD_COMMAND_PACKETS, CallLane, HeldQueries, SentRequest
 from rayraft.client.requests.node_errors import NodeErrors
 from rayraft.client.requests.ordering import (
     QueryOrder,
@@ -138,6 +138,7 @@ class Pipeline(ABC):
         timeout_s: float,
         reads: Reads | None = None,
         owner: CallOwner | None = None,
+        method: str = ANY_METHOD,
         *,
         waits: bool = False,
         tracing: CommandTrace | None = None,
@@ -152,12 +153,13 @@ class Pipeline(ABC):
         if APPLY_CONTEXT.entry_services is not None:
             refuse_call_to_group()
         if not self.process.flag[0]:  # in a forked child
-            return self._replacement(timeout_s, owner).send(call, timeout_s, reads, owner, waits=waits, tracing=tracing)
+            client = self._replacement(timeout_s, owner)
+            return client.send(call, timeout_s, reads, owner, method, waits=waits, tracing=tracing)
         size = len(call)
         config = self.config
         backlog = self.backlog
         if size > config.max_call_bytes or size > MAX_REQUEST_BYTES:
-            check_call_size(size, config)
+            check_call_size(config, size)
         if self.gateway is not None and self.gateway.python != THIS_PYTHON:
             self.check_calls([call])
         if self.lock._is_owned():  # type: ignore[attr-defined]
@@ -194,6 +196,7 @@ class Pipeline(ABC):
                     if not waits:  # the caller's later queries must see this command
                         track_command(packet, self.query_order.scope, timeout_s)
                 else:
+                    method = ANY_METHOD  # a node limits the results of queries itself
                     # A quick check for pending commands: the thread's, or those rerouted from other shards.
                     has_commands = thread_calls.commands or thread_calls.commands_after_replies or tracked_commands()
                     if has_commands or self.query_order.rerouted_commands:
@@ -209,8 +212,10 @@ class Pipeline(ABC):
                     packet.traces += (tracing,)
 
                 # 3. Send the packet now, or leave it for more calls to join.
-                # The ratio adds the expected size of the replies, which can be large for queries.
-                has_spare_bytes = packet.size * lane.round_trip_size_ratio < config.packet_bytes
+                counts = packet.call_counts
+                counts[method] = count = counts.get(method, 0) + 1
+                result_bytes = count * lane.result_bytes.get(method, config.packet_bytes)
+                has_spare_bytes = packet.size + result_bytes < config.packet_bytes
                 if coalescer.expected_callers > 1 and has_spare_bytes and packet.sent_call_count < config.packet_calls:
                     coalescer.expected_callers -= 1  # the last expected caller sends the packet
                     return result
@@ -315,6 +320,7 @@ class Pipeline(ABC):
     def _hold_query(self, packet: Packet, call: bytes, timeout_s: float, owner: CallOwner | None) -> Result:
         """Add a query to a packet that the client thread sends once the caller's earlier commands have completed."""
         result = packet.add(call, timeout_s, owner)
+        packet.call_counts[ANY_METHOD] = len(packet.calls)
         packet.deadline = monotonic() + packet.max_timeout
         if len(packet.calls) == 1:  # the client thread does not know about this packet yet
             self.thread.wake()

@@ -108,8 +108,10 @@ class RequestSender:
     def _number_and_send(self, lane: CallLane, packets: list[Packet], sent_at: float, awaited: Packet | None) -> None:
         calls: list[bytes] = []
         traced: tuple[CommandTrace, ...] = ()
+        size = 0
         for packet in packets:
             calls += packet.seal()
+            size += lane.round_trip_bytes(packet, self._config)
             if packet.traces and packet.sent_call_count:
                 traced += packet.traces
         number = lane.last_request_number + 1
@@ -126,7 +128,9 @@ class RequestSender:
             data = encode_request(self._session.id, number, answered, calls)
         # The request is in flight from this line on. After Ctrl-C, `repair_after_interrupt` derives the remaining
         # state from it.
-        lane.sent_requests[number] = sent = SentRequest(number, packets, data, sent_at, traces=traced)
+        lane.sent_requests[number] = sent = SentRequest(
+            number, packets, data, sent_at, round_trip_bytes=size, traces=traced
+        )
         lane.last_request_number = number
         for _ in packets:
             lane.queued_packets.popleft()
@@ -246,8 +250,7 @@ class RequestSender:
         if lane.reads is None:
             self._session.used_at = sent.first_sent_at
             self._session.is_renewed &= sent.number == OPEN_SESSION_REQUEST_NUMBER
-        else:
-            lane.record_reply_size(len(sent.data), len(answer))
+        lane.record_reply_size(sent.packets, len(answer))
         calls, coalescer = self._backlog.release(sent.packets), lane.coalescer
         now = time.monotonic()
         if now >= self._next_measurement_at:

@@ -22,7 +22,13 @@ from typing import Any, ClassVar, TypeAlias
 from rayraft.machine.code.class_parts import is_by_value
 from rayraft.machine.code.definition import resolve_namesakes, was_sent, with_stamp
 from rayraft.machine.code.modules import MAIN_MODULE
-from rayraft.machine.pickling.arguments import PICKLE_PROTOCOL, ValuePickler, is_flat_container, reduce_to_plain_scalar
+from rayraft.machine.pickling.arguments import (
+    PICKLE_PROTOCOL,
+    SizeCheck,
+    ValuePickler,
+    is_flat_container,
+    reduce_to_plain_scalar,
+)
 from rayraft.machine.pickling.buffer_streams import Part, PartList
 from rayraft.machine.pickling.class_prefix import make_prefix, prefix_of
 from rayraft.machine.pickling.fidelity.constants import is_compared_by_identity, is_sentinel
@@ -31,6 +37,7 @@ from rayraft.machine.sealed import Sealed
 
 _MAX_PICKLING_PASSES = 2  # the second one follows a change by `resolve_namesakes`
 _MAX_ROOTS = 6
+_FRAME_BYTES = 64 << 10
 _MIN_SHARING_VALUES = 16
 _MAX_EXPANDED_BYTES = 64 << 20  # the limits on the size of a call see only its pickle
 _MAX_CACHED_PREFIXES = 64
@@ -55,22 +62,33 @@ class _Restart(Exception):
         self.root = root
 
 
+class _CheckedParts(PartList):
+    """Checks the size of a pickle before each part is kept or copied."""
+
+    size = 0
+    check_size: SizeCheck | None = None
+
+    def write(self, data: Any) -> None:
+        if type(data) is bytes and len(data) < _FRAME_BYTES:  # usually the whole pickle, whose call is checked later
+            self.append(data)
+            return
+        self.size += memoryview(data).nbytes
+        if self.check_size is not None:
+            self.check_size(self.size)
+        super().write(data)
+
+
 class SealPickler(ValuePickler):
-    """Pickles a value that only clients unpickle."""
+    """Pickles a value that only clients unpickle. Its output refers to large buffers instead of copying them."""
 
     stamps_classes: ClassVar = False
     may_skip_prefix: ClassVar = False  # `same` may have only the bytes of two sealed values to compare
-    new_output: ClassVar[Any] = io.BytesIO
 
-    output: Any
+    output: Any  # empty until the value is complete or has filled a frame of 64 KiB
     parts: PartList | None = None  # the output, while it refers to buffers
     script_classes: ScriptClasses
     may_restart = False
     prefix: _Prefix | None = None
-
-    def written(self) -> list[Part]:
-        """Return the output so far. It is empty until the value is complete or has filled a frame of 64 KiB."""
-        return [self.output.getvalue()] if self.output.tell() else []
 
     def reducer_override(self, obj: Any) -> Any:
         """Stamp and collect the classes that are pickled by value. NotImplemented selects ordinary pickling.
@@ -99,7 +117,7 @@ class SealPickler(ValuePickler):
 
     def _restart(self, root: Any = None) -> None:
         """Start again with ``root`` in the prefix, or else without a prefix. Return if this attempt has none."""
-        if self.may_restart and root is not None and not self.written():  # a large value is not pickled many times
+        if self.may_restart and root is not None and not self.output:  # a large value is not pickled many times
             raise _Restart(root)
         if self.prefix is not None:
             raise _Restart
@@ -107,15 +125,10 @@ class SealPickler(ValuePickler):
 
 
 class CallPickler(SealPickler):
-    """Pickles a call into a `PartList`, which refers to large buffers instead of copying them."""
+    """Pickles a call, which nodes unpickle."""
 
     stamps_classes = True
     may_skip_prefix = True
-    new_output = PartList
-
-    def written(self) -> list[Part]:
-        parts: PartList = self.output
-        return parts
 
 
 class PlainScalarPickler(CallPickler):
@@ -180,7 +193,7 @@ class _Prefix:
         self.contents: dict[int, tuple[int, Any]] = pickler.memo.copy()  # each object with its slot, by ID
         exports = {key: self.contents[key] for key in (*map(id, roots), *classes) if key in self.contents}
         slots = len(self.contents)
-        self.data = make_prefix(b"".join(pickler.written()), slots, [slot for slot, _ in exports.values()])
+        self.data = make_prefix(b"".join(pickler.output), slots, [slot for slot, _ in exports.values()])
         # A pickler numbers its slots by the size of its memo. It never looks up an int, so ints can fill them.
         objects = [*range(slots), *(each for _, each in exports.values())]
         self.template = kind(io.BytesIO(), PICKLE_PROTOCOL)
@@ -227,7 +240,7 @@ def _new_pickler(kind: type[SealPickler], output: Any, classes: ScriptClasses) -
     pickler = kind(output, PICKLE_PROTOCOL)
     pickler.output = output
     pickler.script_classes = classes
-    if type(output) is PartList:
+    if type(output) is _CheckedParts:
         pickler.parts = output
     return pickler
 
@@ -238,10 +251,12 @@ def _dump(
     classes: ScriptClasses,
     may_restart: bool = False,
     prefix: _Prefix | None = None,
+    check_size: SizeCheck | None = None,
 ) -> SealPickler:
     """Make one attempt to pickle a value, and return the pickler."""
     for _ in range(_MAX_PICKLING_PASSES):
-        pickler = _new_pickler(kind, kind.new_output(), classes)
+        pickler = _new_pickler(kind, _CheckedParts(), classes)
+        pickler.output.check_size = check_size
         pickler.may_restart = may_restart
         if prefix is not None:
             pickler.prefix = prefix
@@ -256,7 +271,11 @@ def _dump(
 
 
 def pickle_argument(
-    kind: type[SealPickler], prefixes: Prefixes | None, value: Any, roots: tuple[Any, ...] = ()
+    kind: type[SealPickler],
+    prefixes: Prefixes | None,
+    value: Any,
+    check_size: SizeCheck | None,
+    roots: tuple[Any, ...] = (),
 ) -> list[Part]:
     """Return the parts of a value's pickle. The values of one call share ``prefixes``. None allows no prefix."""
     classes: ScriptClasses = {}
@@ -270,24 +289,24 @@ def pickle_argument(
                 prefixes[key] = _current_prefix(key, kind, roots, classes)
             prefix = prefixes[key]
         try:
-            body = _dump(kind, value, classes, True, prefix).written()
+            body: list[Part] = _dump(kind, value, classes, True, prefix, check_size).output
         except _Restart as restart:
             if restart.root is None or len(roots) == _MAX_ROOTS:
                 break
             roots += (restart.root,)
         else:
             return body if prefix is None else [prefix.data, *body]
-    return _dump(kind, value, classes).written()
+    return [*_dump(kind, value, classes, check_size=check_size).output]
 
 
-def pickle_sealed(prefixes: Prefixes | None, value: Any) -> bytes:
+def pickle_sealed(prefixes: Prefixes | None, value: Any, check_size: SizeCheck | None = None) -> bytes:
     """Pickle a value for a built-in store."""
     if is_flat_container(value):  # the same bytes, without the cost of creating a pickler
         return pickle.dumps(value, PICKLE_PROTOCOL)
     roots: tuple[Any, ...] = ()
     if prefixes and (SealPickler, id(type(value))) in prefixes and _is_pickled_with_its_class(type(value)):
         roots = (type(value),)  # this saves the attempt that would find it
-    return b"".join(pickle_argument(SealPickler, prefixes, value, roots))
+    return b"".join(pickle_argument(SealPickler, prefixes, value, check_size, roots))
 
 
 def _is_pickled_with_its_class(kind: Any) -> bool:

@@ -23,6 +23,11 @@ SealedArguments: TypeAlias = Mapping[str, Mapping[int | str, bool]]
 _NO_ARGUMENT = ""  # seals nothing, but marks a method as one of a built-in store
 PLAIN_SCALARS = "*"  # seals nothing, but makes clients apply `reduce_to_plain_scalar` at any depth
 _STRING_KEY_TYPES = frozenset({str})
+SizeCheck: TypeAlias = Callable[[int], None]  # gets a lower bound of a call's size, and may raise `CallTooLarge`
+
+
+class CallTooLarge(BadCall):
+    """A call is above a limit on its size."""
 
 
 def is_flat_container(value: Any, plain: frozenset[type] = PLAIN_TYPES) -> bool:
@@ -74,6 +79,8 @@ def seal_argument(
         if not isinstance(argument, Mapping):
             return argument
         return {key: value if type(value) in PLAIN_TYPES else Sealed(dumps(value)) for key, value in argument.items()}
+    except CallTooLarge:
+        raise
     except Exception as error:
         raise serialization_error(method, [(name + 1 if isinstance(name, int) else name, argument)], error) from error
 

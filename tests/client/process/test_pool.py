@@ -32,6 +32,7 @@ async def awaited(result: Any) -> Any:
 def test_closing_a_handle_fails_only_its_calls_in_a_shared_request(is_sent: bool) -> None:
     with ThreadPoolExecutor(5) as pool, scenario_in_session() as s:
         closed, kept = two_handles(s)
+        s.client.backlog.commands.result_bytes["put"] = 0  # as after a reply, so that the calls share a packet
         s.note("ahead")
         request, mine, theirs = s.next(), closed.put.remote("mine", 1), kept.put.remote("theirs", 1)
         failing, succeeding = ([pool.submit(r.result), pool.submit(asyncio.run, awaited(r))] for r in (mine, theirs))
