@@ -87,6 +87,7 @@ class Shard:
         "move",
         "number",
         "owned_slots",
+        "per_key_attributes",
         "request",
         "row_index",
         "stray_write",
@@ -107,6 +108,8 @@ class Shard:
         self.fragments: dict[int, dict[int, bytes]] = stored.get("fragments", {})  # of pages, by checksum and position
         # A `StrayWrite`. Nodes need not agree on it, because earlier versions found some by sampling.
         self.stray_write: tuple[Any, ...] | None = stored.get("stray")
+        # Those outside `by_key` that commands of the current class have indexed with their routing key.
+        self.per_key_attributes: list[str] = list(stored.get("per_key", ()))
         self.row_index: Any = None  # a `RowIndex`, during a reshard
         # The routing table (`rayraft.machine.sharding.routing_table`); first shard only.
         self.table: bytes = stored.get("table", b"")
@@ -133,7 +136,7 @@ class Shard:
         if self.trimmed_version is not None:
             state["trimmed"] = self.trimmed_version
         optional: dict[str, Any] = {"table": self.table, "fragments": self.fragments, "stray": self.stray_write}
-        optional |= {"request": self.request, "holds": self.holds}
+        optional |= {"request": self.request, "holds": self.holds, "per_key": self.per_key_attributes}
         return state | {name: value for name, value in optional.items() if value}
 
     def summary(self) -> dict[str, Any]:

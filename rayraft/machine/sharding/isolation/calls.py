@@ -36,10 +36,11 @@ from rayraft.machine.sharding.by_key import declared_attributes
 from rayraft.machine.sharding.isolation.foreign_rows import ForeignRows, is_same
 from rayraft.machine.sharding.isolation.interception import SCALAR_TYPES, Interceptions, Listener, stored_value
 from rayraft.machine.sharding.isolation.refusals import StrayCommand
+from rayraft.machine.sharding.isolation.unlisted import UnlistedContainer, is_handled_by_hooks, unlisted_attributes
 from rayraft.machine.sharding.moves.partitions import KEY_VALUE_DATA, NO_SLOT, is_key_value, slot_for_row
 from rayraft.machine.sharding.moves.strays import describe_access, record_stray_write
 from rayraft.machine.sharding.routes import Route
-from rayraft.machine.wire.requests import ISOLATION_RULES
+from rayraft.machine.wire.requests import ISOLATION_RULES, RECOVERY_RULES
 
 _REMEDY = (
     'Give rows that are used together one hash tag, as in "{team}/ann" and "{team}/bob", or start a row\'s key with '
@@ -48,7 +49,7 @@ _REMEDY = (
 
 
 class KeyIsolation:
-    """Runs the methods of a user's partitioned object."""
+    """Runs the methods of a user's object that may be sharded."""
 
     def __init__(self, services: Services, obj: Any) -> None:
         self._services = services
@@ -59,6 +60,8 @@ class KeyIsolation:
     def run_command(
         self, name: str, method: Callable[..., Any], route: Route | None, is_timer: bool, /, *args: Any, **kwargs: Any
     ) -> Any:
+        if not self._attributes and (self._services.shard.owns_every_key or APPLY_CONTEXT.rules < RECOVERY_RULES):
+            return method(*args, **kwargs)
         keys = _keys_of(route, args, kwargs)
         if APPLY_CONTEXT.rules < ISOLATION_RULES:
             return self._legacy.run(name, method, route, keys, args, kwargs)
@@ -101,6 +104,7 @@ class _Call:
         self._interceptions = Interceptions()
         self._containers: dict[str, Any] = {}  # by attribute: a dict, a set or a `StoredTable`
         self._refusal = ""
+        self._remedy = _REMEDY
         self.has_iterated = False
 
     def run(self, attributes: tuple[str, ...], method: Callable[..., Any], args: Any, kwargs: Any) -> Any:
@@ -166,7 +170,7 @@ class _Call:
                 self._refusal += f", but the key {reprlib.repr(key)} can belong to another shard"
 
     def _error(self) -> BadCall:
-        return BadCall(f"{self._refusal}. The call was refused, and this shard is as it was before. {_REMEDY}")
+        return BadCall(f"{self._refusal}. The call was refused, and this shard is as it was before. {self._remedy}")
 
 
 class _Command(_Call):
@@ -182,11 +186,14 @@ class _Command(_Call):
         self._missed_row: tuple[str, Any] | None = None  # the last key of another shard that was looked up
         self._own_values: list[Any] = []  # of the rows that the command has got and may change
         self._foreign_rows: ForeignRows | None = None
+        self._unlisted: dict[str, UnlistedContainer] = {}  # by attribute
 
     def run(self, attributes: tuple[str, ...], method: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         self._find_containers(attributes)
         try:
             self._listen()
+            if self.checks_reads and APPLY_CONTEXT.rules >= RECOVERY_RULES:
+                self._listen_to_unlisted(attributes)
             result, error = self._call(method, args, kwargs)
         finally:
             self._interceptions.end()
@@ -197,6 +204,9 @@ class _Command(_Call):
             raise StrayCommand(self._name)
         if self._refusal:
             raise self._error()
+        for attribute, unlisted in self._unlisted.items():
+            if unlisted.is_proven and attribute not in self._shard.per_key_attributes:
+                self._shard.per_key_attributes.append(attribute)
         if error is not None:  # the command's changes stay, as in Python
             raise error
         return result
@@ -209,6 +219,17 @@ class _Command(_Call):
                 self._interceptions.add(container, _Lookups(self, attribute, container))
             else:
                 self._interceptions.add(container, _RowChanges(self, attribute))
+
+    def _listen_to_unlisted(self, listed: tuple[str, ...]) -> None:
+        for attribute in unlisted_attributes(self._object, listed):
+            if (container := _container_of(self._object, attribute)) is None:
+                continue
+            unlisted = UnlistedContainer(self._shard, self._object, attribute, container, self._keys or [])
+            self._unlisted[attribute] = unlisted
+            self._interceptions.add(container, unlisted)
+            if isinstance(container, StoredTable):
+                self._tables.setdefault(container.prefix, attribute)
+                self._services.rows.check_write = self._check_disk_write
 
     def _call(self, method: Callable[..., Any], args: Any, kwargs: Any) -> tuple[Any, BaseException | None]:
         """Return the result or the exception, once the values from DiskDicts are stored and so have been checked."""
@@ -268,7 +289,13 @@ class _Command(_Call):
     def _check_disk_write(self, row_key: bytes, is_unchanged: Callable[[], bool] = lambda: False) -> bool:
         """Return whether to write a row. ``is_unchanged`` is costly, so only a stray row needs it."""
         attribute = self._tables.get(row_key[:TABLE_PREFIX_BYTES])
-        if attribute is None or self.may_write(key := decode_key(row_key[TABLE_PREFIX_BYTES:])):
+        if attribute is None:
+            return True
+        key = decode_key(row_key[TABLE_PREFIX_BYTES:])
+        if attribute in self._unlisted:
+            self._unlisted[attribute].on_disk_write(key, is_unchanged)
+            return True
+        if self.may_write(key):
             return True
         if is_unchanged():
             return False
@@ -288,6 +315,11 @@ class _Command(_Call):
                 continue
             if strays := [key for key in _changed_keys(old, new) if not self.may_write(key)]:
                 self._note_stray_write(attribute, min(strays, key=repr))  # a set's order differs between nodes
+        for attribute, unlisted in self._unlisted.items():
+            key = unlisted.stray_key(error)
+            if key is not MISSING and not self._refusal and not is_handled_by_hooks(self._object, attribute):
+                self._note_refusal("wrote", attribute, key)
+                self._remedy = _remedy_for_unlisted(attribute)
 
 
 class _Lookups(Listener):
@@ -327,6 +359,14 @@ class _RowChanges(Listener):
     def on_value(self, key: Any, value: Any) -> None:
         if type(value) not in SCALAR_TYPES and value is not MISSING:
             self._command.note_value(self._attribute, key, value)
+
+
+def _remedy_for_unlisted(attribute: str) -> str:
+    return (
+        f"Commands index {attribute} with their routing key, so it holds per-key data. List it in "
+        f'@rayraft.by_key("{attribute}") on the class. {_REMEDY}. If each shard is meant to have its own {attribute}, '
+        f'return {{"{attribute}": ...}} from __rayraft_split__ instead. Then upgrade the object'
+    )
 
 
 def _container_of(obj: Any, attribute: str) -> Any:

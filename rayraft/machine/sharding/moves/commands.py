@@ -146,8 +146,7 @@ class Mover:
     def bind(self, obj: Any, names: Mapping[ModuleAndName, type]) -> dict[str, Callable[..., Any]]:
         """Use a new object, and return the commands. ``names`` holds the classes shipped with it."""
         self._object, self._names = obj, names
-        is_watched = has_partitions(type(obj)) and not writes_only_routed_keys(type(obj))
-        self._isolation = KeyIsolation(self._services, obj) if is_watched else None
+        self._isolation = None if writes_only_routed_keys(type(obj)) else KeyIsolation(self._services, obj)
         steps: dict[str, Callable[..., msgspec.Struct]] = {
             PREPARE_RESHARD: self.prepare,
             BEGIN_SENDING: self.begin_sending,
@@ -162,13 +161,14 @@ class Mover:
     def command(self, name: str, route: Route | None, *, is_timer: bool = False) -> Callable[..., Any]:
         """Return a method of the object, confined to the rows of its keys if it can reach others."""
         method = synchronous(getattr(self._object, name))
-        if self._isolation is None:
+        may_use_rows = route is not None or has_partitions(type(self._object))
+        if self._isolation is None or not (may_use_rows or (is_timer and self._shard.per_key_attributes)):
             return method
         return partial(self._isolation.run_command, name, method, route, is_timer)
 
     def query(self, name: str, route: Route | None, method: Callable[..., Any]) -> Callable[..., Any]:
         """Like `command`, for a function that only reads: a query, or the guard of the method ``name``."""
-        if self._isolation is None or route is None:
+        if self._isolation is None or route is None or not has_partitions(type(self._object)):
             return method
         return partial(self._isolation.run_query, name, method, route)
 
@@ -191,6 +191,7 @@ class Mover:
     def after_upgrade(self, routes: Mapping[str, Route]) -> None:
         shard = self._shard
         shard.row_index = self._rows.on_write = None
+        shard.per_key_attributes = []
         if shard.stray_write is not None and is_resolved(StrayWrite(*shard.stray_write), self._object, routes):
             shard.stray_write = None
 
