@@ -34,7 +34,6 @@ from rayraft.storage.guards.identity import cluster_creation_time, successor_tim
 from rayraft.storage.protocol import LogStore, SnapshotStore
 
 MAX_WAIT_SECONDS, POLL_SECONDS = 120.0, 0.25  # for a live writer to reach the requested time
-_OLD_GROUP_KINDS = (EntryKind.CONFIGURATION, EntryKind.DIGEST)  # these entries are about the old group's nodes
 
 
 class RestorePoint(msgspec.Struct, frozen=True):
@@ -246,6 +245,11 @@ def closing_entry_after(index: int, term: int, attachment: Attachment | None = N
     return Entry(index + 1, max(1, term), EntryKind.COMMAND, data)
 
 
+def _without_members(entry: Entry) -> Entry:
+    """Drop a change of the old group's members. Its digests stay, because they check the replay."""
+    return Entry(entry.index, entry.term, EntryKind.NOOP) if entry.kind is EntryKind.CONFIGURATION else entry
+
+
 def restore_to_disk(
     chain: Chain,
     point: RestorePoint,
@@ -268,9 +272,7 @@ def restore_to_disk(
         snapshots.finish(meta)
         log.install(meta, HardState(base.term, NO_NODE, base.index))
     for entries in archived_entries(chain, point):
-        kept = [
-            Entry(each.index, each.term, EntryKind.NOOP) if each.kind in _OLD_GROUP_KINDS else each for each in entries
-        ]
+        kept = [_without_members(each) for each in entries]
         log.write(HardState(closing.term, NO_NODE, entries[-1].index), kept)
     log.write(HardState(closing.term, NO_NODE, closing.index), [closing])
     log.sync()
