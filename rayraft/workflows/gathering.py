@@ -10,6 +10,7 @@ from contextlib import suppress
 from itertools import islice
 from math import inf
 from numbers import Integral
+from operator import methodcaller
 from typing import Any, TypeVar, overload
 
 from rayraft.client.process.interrupts import wait_for
@@ -74,9 +75,11 @@ def _get_all(given: list[Any], limit: float | None) -> list[Any]:
     futures = [_start(given[at]) for at in own]
     pending = set() if limit is None else {*own} - {own[at] for at in _ready_positions(futures, len(futures), limit)}
     remaining = iter(futures)
+    has_primitives = StartedCall in map(type, futures)
+    wait = _unread_value if has_primitives else methodcaller("result")
     try:
         values = [
-            _fetch(each, deadline) if _is_reference(each) else _unread_value(next(remaining))
+            _fetch(each, deadline) if _is_reference(each) else wait(next(remaining))
             for each in given[: min(pending, default=None)]  # a timeout must not hide an error
         ]
     except Exception:
@@ -88,7 +91,7 @@ def _get_all(given: list[Any], limit: float | None) -> list[Any]:
         raise
     if limit is not None and pending:
         raise _timeout_error(len(pending), limit)
-    return [each.result() if type(each) is StartedCall else each for each in values]
+    return [each.result() if type(each) is StartedCall else each for each in values] if has_primitives else values
 
 
 def _unread_value(future: Any) -> Any:
