@@ -25,7 +25,7 @@ class Shop:
         self.stock = {f"item {number}": [number] for number in range(12)}
         self.cash = 100
 
-    @rayraft.query(merge=sum)
+    @rayraft.command(merge=sum)
     def count(self) -> int:
         return len(self.stock)
 
