@@ -17,7 +17,7 @@ from tests.tarballs import extract
 pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("light_ray")]
 HERE = Path(__file__).parents[2]
 ROLLING = HERE / "tests" / "releases" / "rolling"
-PREVIOUS_RELEASE = "18fd0084"  # 1.3.0
+PREVIOUS_RELEASE = "4370ee69"  # 2.0.0
 
 HOST = """
     import sys, ray, rayraft

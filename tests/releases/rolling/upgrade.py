@@ -158,21 +158,34 @@ class WorkflowLoad:
 
 def restart():
     """Restart each group as the manual says, and exchange actor handles with the client of the release."""
+    from rayraft.machine.code.classes import pack_class
+    from rayraft.ray.admin.deadlines import deadline
+    from rayraft.ray.admin.upgrades import code_differences
     from rayraft.ray.wire import PROTOCOL_VERSION
 
-    def reports(name):
+    def groups(name):
         cluster = rayraft.connect(name).cluster
-        groups = cluster.groups.values() if name == StoreLoad.name else [cluster]
-        return [report for group in groups for report in group.status().values()]
+        return cluster.groups.values() if name == StoreLoad.name else [cluster]
 
-    for name in (WeightsLoad.name, StoreLoad.name, WorkflowLoad.name):
+    def reports(name):
+        return [report for group in groups(name) for report in group.status().values()]
+
+    def runs_installed_code(name, cls):
+        nodes = [(group, node) for group in groups(name) for node in group.nodes]
+        with deadline(TIMEOUT):
+            return not any(code_differences(group, node, cls, pack_class(cls), strict=True) for group, node in nodes)
+
+    built_in = {StoreLoad.name: rayraft.KeyValue, WorkflowLoad.name: rayraft.Coordinator}
+    for name in (WeightsLoad.name, *built_in):
         old = reports(name)
         subprocess.run([sys.executable, "-m", "rayraft.cli", "restart", name], check=True)
         new = reports(name)
         assert {report.protocol for report in new} == {PROTOCOL_VERSION}
         assert {report.pid for report in new}.isdisjoint(report.pid for report in old)
-        version = 0 if name == WeightsLoad.name else 1  # only a built-in class is upgraded
-        until(lambda name=name, version=version: {each.version for each in reports(name)} == {version}, "the upgrade")
+        if name in built_in:  # it is upgraded if its source has changed since the release
+            until(lambda name=name: runs_installed_code(name, built_in[name]), "the upgrade")
+        else:
+            assert {report.version for report in new} == {0}
     store = rayraft.connect(StoreLoad.name)
     check_actor_handle(greeter := store.get("greeter/old"))
     store.put("greeter/new", greeter)
