@@ -7,7 +7,7 @@ import time
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 import numpy
 import pytest
@@ -15,7 +15,9 @@ import pytest
 import rayraft
 from rayraft.errors import BadCall
 from rayraft.machine.calls import Raised, decode_results, encode_call, encode_keyed
+from rayraft.machine.code.classes import pack_class
 from rayraft.machine.idempotency import FINGERPRINT_BYTES, USER_KEYS
+from rayraft.machine.objects import UPGRADE_COMMAND
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.sharding.commands import ASSIGN_SHARD
 from rayraft.machine.wire.requests import Status, encode_request
@@ -23,7 +25,8 @@ from rayraft.replica import Replica, reverting
 from rayraft.replica.rebuilding import StateRebuilder
 from tests.machine.sharding.test_isolation import ANN, FAR
 from tests.replica.disk import support as disk_support
-from tests.replica.support import Caller, Group, healthy, result_of, status_of
+from tests.replica.faults.test_holds import held, wait_for_state
+from tests.replica.support import Caller, Group, data_of, healthy, result_of, status_of
 
 SAVINGS = f"{{{ANN}}}/savings"
 OUTSIDE = {"rate": 1}  # stands for something that a replay finds changed
@@ -239,3 +242,39 @@ def test_dry_runs_have_no_outside_effect_and_end_when_calls_are_correct(
     assert receipt.read_text() == "sent\n" * count
     forking_shard.stray()
     assert len(rebuilds) == 2
+
+
+@rayraft.by_key("rows")
+class CountingBank(Bank):
+    attempts: ClassVar[list[str]] = []
+
+    @rayraft.command(key="user")
+    def transfer(self, user: str, target: str) -> int:  # type: ignore[override]
+        self.attempts.append(target)
+        super().transfer(user, target)
+        return len(self.attempts)
+
+
+@pytest.mark.parametrize("has_snapshot", [True, False])
+def test_replay_repeats_an_upgrade_and_reverts_class_attributes(
+    has_snapshot: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(CountingBank, "attempts", [])
+    shard = Shard(AgreeingGroup(Bank, voters=(1,)))
+    if has_snapshot:
+        shard.take_snapshots()
+    shard.run(UPGRADE_COMMAND, 0, pack_class(CountingBank))
+    assert shard.run("transfer", ANN, SAVINGS) == 1
+    shard.stray()
+    assert shard.run("transfer", ANN, SAVINGS) == 2
+    shard.assert_state(80, transfers=2)
+
+
+def test_rebuild_leaves_out_a_command_that_an_operator_has_skipped() -> None:
+    group, request = held()
+    assert group.order(request) is Status.OK
+    wait_for_state(group, {"a": 1})
+    leader = group.elect()
+    data_of(leader)["outside the log"] = 1
+    leader.reverter._rebuilder.rebuild(leader.raft.log.applied)
+    assert healthy(group)
