@@ -9,7 +9,6 @@ import pickle
 import subprocess
 import sys
 import threading
-import time
 import weakref
 from collections import defaultdict
 from datetime import timedelta
@@ -127,7 +126,7 @@ def test_sandbox_divergence_error_names_the_nondeterministic_command() -> None:
     class Dice:
         @rayraft.command
         def roll(self) -> None:
-            self.value = time.clock_gettime_ns(time.CLOCK_MONOTONIC)  # unlike `time.time`, it is not redirected
+            self.value = id(self)
 
     with pytest.raises(rayraft.StateDiverged, match=r"roll\(\) .* is not deterministic"), Sandbox() as sandbox:
         sandbox.start(Dice).roll()
