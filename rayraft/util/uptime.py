@@ -9,7 +9,7 @@ from functools import partial
 
 # Returns seconds on a monotonic clock that keeps running while the machine is suspended. With `time.monotonic`, a
 # process could trust a lease that expired during a suspend. It is called several times per command, so it avoids a
-# Python-level function. Unlike the usual clocks, it is not wrapped in a process that runs a user's class.
+# Python-level function.
 uptime: Callable[[], float]
 if sys.platform == "linux":
     _CLOCK_BOOTTIME = 7  # a Python built with old headers lacks the name, as do some from conda-forge
