@@ -8,7 +8,7 @@ check when `OLDEST_PROTOCOL` reaches it. An addition is one of these:
 - A node operation is a method of `NodeService`, called with `rayraft.ray.dispatch.call_node`.
 - A message between nodes is a kind of `rayraft.raft.types.Extension`, with an entry in `Replica.extension_handlers`.
 
-The following encodings reuse a slot that means something else. Peers of protocol 16 depend on them. Add no more.
+The following encodings reuse a slot that means something else. Peers of protocol 17 depend on them. Add no more.
 
 | Looks like | Is | Where |
 | --- | --- | --- |
@@ -34,7 +34,7 @@ from rayraft.util import buffers
 # whenever nodes of two versions could disagree on the meaning of a message or the effect of a command. If clients
 # are affected, also raise `rayraft.gateway.handshake.PARTY`.
 PROTOCOL_VERSION = 18
-OLDEST_PROTOCOL = 16
+OLDEST_PROTOCOL = 17
 # Ray inlines arguments smaller than 100 KiB. Larger ones go through the object store.
 MAX_INLINE_BYTES = 96 << 10
 

@@ -96,8 +96,8 @@ log = logging.getLogger("rayraft")
 SHUTDOWN_CATCH_UP_SECONDS = 5.0  # time for lagging nodes to catch up before shutdown
 SHUTDOWN_HOLD_SECONDS = 45.0  # commands wait this long after the snapshot, which covers the release of the archive
 NODE_STOP_TIMEOUT_SECONDS = 10.0  # time allowed for a node to close its disk
-# A pickled handle stores its cluster ID in ``sealed``, under a key that no method has. Nodes of protocol 16 would drop
-# a new field, so replicas that store a handle would diverge during a rolling upgrade.
+# A pickled handle stores its cluster ID in ``sealed``, under a key that no method has. Stored handles have this form,
+# and replicas that store a handle must agree on it during a rolling upgrade.
 _CLUSTER_ID_KEY = "#cluster"
 
 

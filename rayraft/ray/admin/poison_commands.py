@@ -108,7 +108,7 @@ def skip_command(
     began to cause crashes, and that may thus have been acknowledged to its caller.
 
     Raises RayraftError if no command is stuck, only some members are stuck, or the command was applied in the meantime.
-    Raises NoQuorum on timeout, and WrongVersion if a node is too old to obey a hold.
+    Raises NoQuorum on timeout.
     """
     _interrupt_slow_command(cluster)
     stuck, _ = _wait_until_all_stuck(cluster)

@@ -27,7 +27,6 @@ from rayraft.machine.code.migration import MIGRATE_HOOK, UnpicklableAttributes, 
 from rayraft.machine.code.modules import BUILTIN_CLASSES, Sources, unpack_sources
 from rayraft.machine.code.successors import StoredClasses, changed_classes, find_successors
 from rayraft.machine.objects import UPGRADE_COMMAND
-from rayraft.machine.pickling.state import overrides_store_state
 from rayraft.machine.sharding.rollout import for_single_group
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.admin.actors import error_message, errors_by_node, format_node_reasons, gather, result_of
@@ -42,7 +41,6 @@ from rayraft.versions import __version__
 log = logging.getLogger("rayraft")
 CODE_COMPARISON_TIMEOUT_SECONDS = 10.0
 MIN_UPGRADE_TIMEOUT_SECONDS = 1.0  # minimum timeout for the upgrade command once the dry run has passed
-WHOLE_STATE_PROTOCOL = 17  # the first in which a leader checks the state of a `KeyValue` subclass in an upgrade
 
 
 def code_differences(cluster: GroupActors, node: NodeId, cls: type, founding: bytes, *, strict: bool) -> list[str]:
@@ -230,17 +228,6 @@ def _check_missing_classes(cluster: GroupActors, cls: type, packed: bytes, node:
         )
 
 
-def _check_state_conversion(cluster: GroupActors, cls: type) -> None:
-    """Raise UpgradeFailed if an older leader, which does not check this, could pass on a `KeyValue`'s own state."""
-    if not overrides_store_state(cls) or MIGRATE_HOOK in vars(cls):
-        return
-    if any(report.protocol < WHOLE_STATE_PROTOCOL for report in received_reports(cluster.status()).values()):
-        raise UpgradeFailed(
-            f"{cluster.name!r} was not upgraded to the new {cls.__name__}, and nothing was changed: a KeyValue with "
-            f"its own __getstate__ needs rayraft {__version__} on every node. Run `rayraft restart` first"
-        )
-
-
 def dry_run(cluster: GroupActors, packed: bytes, cls: type | None, *, ignore_unreachable: bool) -> int:
     """Make every member load the class and migrate a copy of its state. Return the leader's class version.
 
@@ -250,7 +237,6 @@ def dry_run(cluster: GroupActors, packed: bytes, cls: type | None, *, ignore_unr
     report, status = cluster.leader_report(seconds_left())
     leader, members = report.node_id, non_witness_members(status.configuration)
     if cls is not None:
-        _check_state_conversion(cluster, cls)
         _check_missing_classes(cluster, cls, packed, leader)
     calls = {node: cluster.actor(node).prepare_upgrade.remote(packed) for node in members if node in cluster.nodes}
     answers = gather(calls)

@@ -7,7 +7,6 @@ import logging
 import os
 import socket
 from dataclasses import dataclass, field, replace
-from typing import Any
 
 from rayraft.links.credentials import TlsCredentials
 from rayraft.links.handshake import LinkParty, LinkRefused, connect, new_key
@@ -15,7 +14,7 @@ from rayraft.links.hub import listen
 from rayraft.links.tls import AnySocket
 from rayraft.raft.types import NO_NODE, NodeId
 from rayraft.ray.wire import OLDEST_PROTOCOL, PROTOCOL_VERSION
-from rayraft.versions import _made, between_versions
+from rayraft.versions import between_versions
 
 log = logging.getLogger("rayraft")
 LINK_CONNECT_TIMEOUT_SECONDS = 2.0
@@ -32,11 +31,6 @@ class Offer:
     key: bytes = field(repr=False)
     cluster_id: str = ""  # the group of the node that holds ``key``
     tls: bool = False  # whether the node requires TLS
-
-    @staticmethod
-    def _load_tls(values: tuple[tuple[str, Any], ...]) -> Any:
-        """Unpickle a TLS offer from a node of protocol 16, whose pickle refers to this method by name."""
-        return _made(Offer, dict(values))
 
     def connect(
         self, node: NodeId = NO_NODE, timeout_s: float = LINK_CONNECT_TIMEOUT_SECONDS, *, is_peer: bool = False

@@ -53,7 +53,7 @@ class Ground(msgspec.Struct, frozen=True):
     """The results of the storage checks for a data directory. A field is empty if its check found no problem."""
 
     volatile: str = ""  # why the storage is not durable
-    writable: str = ""  # unused, but peers of protocol 16 read it
+    writable: str = ""  # unused
     instance_disk: bool = False  # on a local disk rather than a Kubernetes or network volume
 
     @property

@@ -26,7 +26,7 @@ from rayraft.errors import (
     StorageError,
     WrongDirectory,
 )
-from rayraft.machine.wire.requests import AGREEMENT_RULES, KEY_RULES, LATEST_RULES
+from rayraft.machine.wire.requests import AGREEMENT_RULES, LATEST_RULES
 from rayraft.raft.quorum import VoteResult, majority, vote_result
 from rayraft.raft.types import INITIAL_SNAPSHOT, Configuration, NodeId
 from rayraft.ray.admin import membership
@@ -95,7 +95,7 @@ BLANK_STATES = (NodeState.BLANK, NodeState.FORMATTED)
 AWAITED_PEERS_TIMEOUT_SECONDS = 5.0
 LOG_RULES_SECONDS = 10.0
 LOG_RULES_POLL_SECONDS = 0.005
-_RULES_OF_EARLIER_PROTOCOLS = {16: KEY_RULES, 17: AGREEMENT_RULES}
+_RULES_OF_EARLIER_PROTOCOLS = {17: AGREEMENT_RULES}
 CallNodes = Callable[..., dict[NodeId, Any]]  # `call_nodes`, bound to a cluster
 
 

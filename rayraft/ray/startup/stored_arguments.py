@@ -9,7 +9,6 @@ from rayraft.errors import BadConfiguration, ClassNotLoadable, NoQuorum
 from rayraft.machine.code.classes import is_python_compatible
 from rayraft.machine.code.initial_arguments import PlainArguments, changed_parameters, plain_arguments
 from rayraft.machine.code.modules import restoring_overlay
-from rayraft.machine.pickling.by_value import pickle_with_visitor
 from rayraft.ray.admin.actors import error_message, result_of
 from rayraft.ray.admin.deadlines import poll, seconds_left
 from rayraft.ray.admin.group import GroupActors
@@ -17,8 +16,6 @@ from rayraft.ray.constructor_arguments import changed_arguments_error
 from rayraft.ray.discovery.names import object_name_of
 from rayraft.ray.dispatch import call_node
 from rayraft.ray.startup.initial_class import open_initial_class
-
-INITIAL_ARGUMENTS_PROTOCOL = 17  # the first in which a node has `initial_arguments`
 
 
 def check_stored_arguments(group: GroupActors, cls: type, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
@@ -42,26 +39,12 @@ def _ask_for_changes(
 ) -> list[str] | Exception:
     report, _ = group.leader_report(seconds_left())
     leader = group.actor(report.node_id)
-    if report.protocol < INITIAL_ARGUMENTS_PROTOCOL:
-        return _ask_earlier_node(leader, cls, args, kwargs)
     fields = result_of(call_node(leader, "initial_arguments"))
     if isinstance(fields, Exception):
         return fields
     if fields is None:
         return []
     return changed_parameters(PlainArguments(*fields), cls, args, kwargs)
-
-
-def _ask_earlier_node(node: Any, cls: type, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
-    """A node of protocol 16 compares every kind of value, so believe it only about scalars."""
-    changed = result_of(call_node(node, "changed_arguments", pickle_with_visitor((args, kwargs))))
-    if isinstance(changed, Exception) or not changed:
-        return []
-    try:
-        values = plain_arguments(cls, args, kwargs).values
-    except TypeError:
-        return []
-    return [name for name in changed if isinstance(values.get(name), (int, float, str, bytes))]
 
 
 def check_restored_arguments(founding: bytes, cls: type, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:

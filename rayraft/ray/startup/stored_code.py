@@ -92,7 +92,7 @@ def _own_edits(edits: Sequence[str]) -> list[str]:
 
 def _are_both_built_in(report: NodeReport, options: StartOptions) -> bool:
     """The group may run another version of the class, or have converted its `KeyValue` to a `DiskKeyValue`."""
-    is_built_in_there = report.class_module.partition(".")[0] in ("", "rayraft")  # protocol 16 does not say
+    is_built_in_there = report.class_module.partition(".")[0] == "rayraft"
     has_same_name = options.cls.__name__ in (report.machine, report.machine.removeprefix("Disk"))
     return is_built_in(options.cls.__module__) and is_built_in_there and has_same_name
 

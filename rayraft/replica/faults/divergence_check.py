@@ -48,7 +48,6 @@ MAX_DIGEST_TIME_SHARE = 0.002  # maximum fraction of a node's time spent on dige
 # Maximum fraction of its time that a leader with no headroom to fork pauses for digests triggered by entry count.
 MAX_PAUSED_TIME_SHARE = 0.1
 MUTATING_QUERY_SEARCH_ID = 0  # a pseudo-index that identifies the search for queries that modify the state
-_SAMPLES_TAG = "samples"  # of a message from a node of protocol 16 that holds no state digest
 _NO_DIGEST = b""  # in a report or a result
 
 
@@ -558,8 +557,6 @@ class DivergenceCheck:
             digest = message.digest
         else:
             tag, digest = message.tagged
-        if tag == _SAMPLES_TAG:
-            return
         progress = self._raft.progress.get(message.src)  # only a leader has any
         if message.index == self.latest_digest_index and progress is not None and not progress.witness:
             self._comparison.tags[message.src] = tag

@@ -17,14 +17,13 @@ from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.wire.requests import WHOLE_STATE_RULES
 from rayraft.ray.admin import upgrades
 from rayraft.ray.startup.stored_code import describe_upgrade
-from rayraft.ray.wire import OLDEST_PROTOCOL, PROTOCOL_VERSION
 from rayraft.testing import Sandbox
 from rayraft.versions import __version__
 from tests.machine.support import ask, restored, run, saved
 from tests.sharding.test_attributes import KEYS, Object
 
 pytestmark = pytest.mark.usefixtures("latest_rules")
-GROUP: Any = SimpleNamespace(name="conn", status=dict)
+GROUP: Any = SimpleNamespace(name="conn")
 
 
 class Stored(rayraft.KeyValue):
@@ -241,16 +240,6 @@ def test_upgrade_in_an_earlier_log_replays_with_the_inherited_state(
     monkeypatch.setattr(APPLY_CONTEXT, "rules", WHOLE_STATE_RULES - 1)
     run(machine, UPGRADE_COMMAND, 0, pack_class(WithTuple))
     assert "versions" in ask(machine, "look")["n"]
-
-
-def test_upgrade_waits_for_the_nodes_of_the_previous_release(monkeypatch: pytest.MonkeyPatch) -> None:
-    reports = {1: SimpleNamespace(protocol=PROTOCOL_VERSION), 2: SimpleNamespace(protocol=OLDEST_PROTOCOL)}
-    monkeypatch.setattr(upgrades, "received_reports", lambda status: reports)
-    upgrades._check_state_conversion(GROUP, Stored)
-    with pytest.raises(rayraft.UpgradeFailed, match="rayraft restart"):
-        upgrades._check_state_conversion(GROUP, WithTuple)
-    del reports[2]
-    upgrades._check_state_conversion(GROUP, WithTuple)
 
 
 def test_upgrade_waits_for_an_absent_member_that_may_run_the_previous_release() -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import pickle
-from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 
@@ -37,7 +36,6 @@ def is_fully_linked(loop: RaftLoop) -> bool:
 
 def test_offer_keeps_its_tls_requirement_when_pickled() -> None:
     assert pickle.loads(pickle.dumps([TLS_OFFER, PLAIN_OFFER])) == [TLS_OFFER, PLAIN_OFFER]
-    assert Offer._load_tls(tuple(asdict(TLS_OFFER).items())) == TLS_OFFER
 
 
 @pytest.mark.parametrize(("value", "offer"), [("1", PLAIN_OFFER), ("True", PLAIN_OFFER), ("0", TLS_OFFER)])

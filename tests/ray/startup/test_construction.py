@@ -16,7 +16,7 @@ import ray
 import rayraft
 from rayraft.archive.inspection import describe_archive
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.wire.requests import AGREEMENT_RULES, KEY_RULES, LATEST_RULES
+from rayraft.machine.wire.requests import AGREEMENT_RULES, LATEST_RULES
 from rayraft.raft.types import Configuration, Entry, EntryKind
 from rayraft.ray.admin.archive import open_chain
 from rayraft.ray.discovery.names import list_groups
@@ -119,11 +119,9 @@ def test_initial_state_has_the_rules_that_all_nodes_support(nodes: Nodes) -> Non
 
 def test_new_group_gets_the_latest_rules_unless_a_node_is_of_the_previous_release() -> None:
     current: Any = SimpleNamespace(protocol=PROTOCOL_VERSION)
-    previous: Any = SimpleNamespace(protocol=17)
-    oldest: Any = SimpleNamespace(protocol=OLDEST_PROTOCOL)
+    previous: Any = SimpleNamespace(protocol=OLDEST_PROTOCOL)
     assert supported_rules([current, current]) == LATEST_RULES
     assert supported_rules([current, previous]) == AGREEMENT_RULES
-    assert supported_rules([current, previous, oldest]) == KEY_RULES
 
 
 def test_new_built_in_group_has_logged_its_rules_before_any_write(start_group: Any) -> None:
