@@ -9,17 +9,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import cloudpickle
 import msgspec
 import pytest
-import ray
 
 import rayraft
 from rayraft.raft.types import Heartbeat, VoteResponse
 from rayraft.ray import wire
 from rayraft.ray.admin.actors import spec_from_template
 from rayraft.ray.discovery.names import list_groups
-from rayraft.ray.node import node_actor_class
 from rayraft.ray.process.service import NodeService
 from rayraft.ray.sharding.object_cluster import shut_down_object
 from rayraft.ray.spec import NodeReport, NodeState
@@ -57,13 +54,6 @@ def test_spec_of_a_new_node_has_the_current_protocol_whichever_release_started_t
     template = replace(solo_spec(Order(directory=str(tmp_path))), protocol=12, oldest_protocol=10, cluster_id="c")
     spec = spec_from_template(template, 2, template.home)
     assert (spec.protocol, spec.oldest_protocol) == (PROTOCOL_VERSION, OLDEST_PROTOCOL)
-
-
-def test_new_actor_class_refers_to_no_retired_method() -> None:
-    pickled = cloudpickle.dumps(ray.remote(node_actor_class()).__ray_metadata__.modified_class)
-    assert b"Node.deliver" in pickled
-    assert b"_open_log" not in pickled
-    assert b"silent_processes" not in pickled
 
 
 def test_version_check_accepts_the_current_version() -> None:

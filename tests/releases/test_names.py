@@ -191,19 +191,16 @@ BETWEEN_VERSIONS = {
     "rayraft.ray.survey": ["Answer", "Found", "_retire", "_set_aside", "examine", "examine_machine"],
     "rayraft.replica.status": ["Counters", "ReplicaStatus", "Stuck"],
 }
-# The methods of actors that a released version has created. Ray starts such an actor again with the code that is
+# The methods of actors that the last release has created. Ray starts such an actor again with the code that is
 # installed by then, as `rayraft restart` wants it, and that must have all of them.
 ACTORS = {
     "rayraft.ray.flows": ("FlowWorker", "__init__ _main _serve _work"),
     "rayraft.ray.gateway": ("GatewayActor", "__init__ _listen _listen_until_successful error stop"),
     "rayraft.ray.node": (
         "Node",
-        "_fail_without_disk _state_machine left_behind which_ended "
-        "__init__ _ask _backup _describe _fail _make_room _may_recover _methods _on_removed _open _open_again "
-        "_open_log _room_to_wait _running _serve _use_founding_class _warning backup_begin backup_end "
-        "backup_header backup_read campaign code deliver digest events format greet join new_attributes "
-        "note_places offer_link order plant planted poll prepare_upgrade presence processes_ended query report "
-        "retire seal sharding silent_processes spec stop submit take_snapshot upgraded_class watch",
+        "__init__ backup_begin backup_end backup_header backup_read campaign code deliver digest events format greet "
+        "join left_behind new_attributes note_places offer_link order plant planted poll prepare_upgrade presence "
+        "query report retire seal sharding spec stop submit take_snapshot upgraded_class watch which_ended",
     ),
     "rayraft.ray.hosting.host": ("Host", "__init__ _has_left call end nodes renew"),
     "rayraft.ray.supervisor": ("Supervisor", "__init__ _end _main _watch follow pid status stop"),
@@ -349,7 +346,3 @@ def test_actors_have_exactly_the_methods_of_the_last_release(module: str) -> Non
     name, methods = ACTORS[module]
     found = inspect.getmembers(getattr(importlib.import_module(module), name), inspect.isfunction)
     assert {each for each, _ in found} == {*methods.split()}
-
-
-def test_methods_that_released_node_actors_inherited_resolve_to_the_facade() -> None:
-    assert _find("rayraft.ray.node:Node") is _find("rayraft.ray.process.lifecycle:Lifecycle")

@@ -20,7 +20,7 @@ from rayraft.ray.client.connection import inherit_connection, run_until_deadline
 from rayraft.ray.discovery.names import NAMESPACE, NodeKey, actor_name, host_name
 from rayraft.ray.machines.disk_survey import directory_of
 from rayraft.ray.machines.placement import Place
-from rayraft.ray.node import node_actor_class
+from rayraft.ray.node import Node
 from rayraft.ray.process.hash_seed import seed_variables
 from rayraft.ray.process.hosting.departures import forget_departures, record_departure
 from rayraft.ray.process.hosting.handle import HostedNode
@@ -99,7 +99,7 @@ def with_current_protocol(spec: NodeSpec) -> NodeSpec:
 @cache
 def _actor_class(links: bool) -> Any:
     """Return the Ray actor class, cached because Ray exports each new class to the whole cluster."""
-    return ray.remote(num_cpus=0, concurrency_groups=concurrency_groups(links))(node_actor_class())
+    return ray.remote(num_cpus=0, concurrency_groups=concurrency_groups(links))(Node)
 
 
 def create_actor(spec: NodeSpec) -> Any:
