@@ -15,9 +15,8 @@ import secrets
 import struct
 import zlib
 from collections.abc import Iterator
-from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import BinaryIO
 
 import msgspec
 
@@ -47,13 +46,6 @@ class BackupHeader(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     rayraft: str  # the version that wrote the backup
     snapshot_bytes: int
     backup_id: str = ""  # random, and the same in all files of a sharded object's backup; may be absent
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        """Omit an empty ID, because a node sends its header to the client, and protocol 16 rejects unknown fields."""
-        fields = msgspec.structs.asdict(self)
-        if not self.backup_id:
-            del fields["backup_id"]
-        return partial(BackupHeader, **fields), ()
 
     @property
     def meta(self) -> SnapshotMeta:

@@ -54,10 +54,9 @@ def test_files_from_different_backups_of_one_object_are_rejected(tmp_path: Path,
 
 
 @pytest.mark.parametrize("backup_id", ["", "monday"])
-def test_pickled_header_has_the_id_field_only_if_it_is_set(tmp_path: Path, backup_id: str) -> None:
+def test_header_survives_pickling(tmp_path: Path, backup_id: str) -> None:
     [header] = verify_complete(write(tmp_path / "kv.backup", "kv", backup_id)).values()
     assert pickle.loads(pickle.dumps(header)) == header
-    assert (b"backup_id" in pickle.dumps(header)) == bool(backup_id)
 
 
 def test_sharded_backup_replaces_the_previous_one_all_or_nothing(tmp_path: Path) -> None:
