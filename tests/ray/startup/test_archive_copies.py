@@ -16,7 +16,7 @@ from tests.support import until
 Start = Callable[..., Any]
 
 
-def test_workflows_resume_in_a_copy_from_a_backup_and_pause_in_a_copy_from_an_archive(
+def test_workflows_pause_in_every_copy_and_continue_in_a_resumed_original(
     start_group: Start, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     archive = tmp_path / "archive"
