@@ -71,15 +71,16 @@ def _wait_interruptibly(wait: Callable[..., Value], given: list[Any], *args: Any
 
 def _get_all(given: list[Any], limit: float | None) -> list[Any]:
     deadline = None if limit is None else time.monotonic() + limit
-    own = [at for at, each in enumerate(given) if not _is_reference(each)]
-    futures = [_start(given[at]) for at in own]
+    reference_types = {type(each) for each in _one_per_type(given) if _is_reference(each)}
+    own = [at for at, each in enumerate(given) if type(each) not in reference_types]
+    futures = _start([given[at] for at in own])
     pending = set() if limit is None else {*own} - {own[at] for at in _ready_positions(futures, len(futures), limit)}
     remaining = iter(futures)
     has_primitives = StartedCall in map(type, futures)
     wait = _unread_value if has_primitives else methodcaller("result")
     try:
         values = [
-            _fetch(each, deadline) if _is_reference(each) else wait(next(remaining))
+            _fetch(each, deadline) if type(each) in reference_types else wait(next(remaining))
             for each in given[: min(pending, default=None)]  # a timeout must not hide an error
         ]
     except Exception:
@@ -128,7 +129,7 @@ def wait_ready(
         raise BadConfiguration("rayraft.wait_ready takes each result only once: remove the duplicates")
     if not (isinstance(num_returns, Integral) and 1 <= num_returns <= len(given)):
         raise BadConfiguration(f"num_returns must be an integer from 1 to {len(given)}, not {num_returns!r}")
-    ready = {*_wait_interruptibly(_ready_positions, [*map(_start, given)], num_returns, limit)}
+    ready = {*_wait_interruptibly(_ready_positions, _start(given), num_returns, limit)}
     return [each for at, each in enumerate(given) if at in ready], [
         each for at, each in enumerate(given) if at not in ready
     ]
@@ -154,7 +155,7 @@ def _check_results(function: str, results: Any, *, takes_references: bool = Fals
     if not isinstance(results, Iterable):
         raise BadCall(f"rayraft.{function} takes a list of results of rayraft's .remote calls, not {results!r:.100}")
     given, in_workflow = [*results], isinstance(CURRENT_WORKFLOW_SCOPE.get(), Branch)
-    for each in given:
+    for each in _one_per_type(given):
         if not (_is_result(each) or (takes_references and _is_reference(each))):
             raise BadCall(
                 f"rayraft.{function} takes results of rayraft's .remote calls, not {each!r:.100}. Use rayraft.get or "
@@ -168,10 +169,17 @@ def _check_results(function: str, results: Any, *, takes_references: bool = Fals
     return given
 
 
-def _start(result: Any) -> Any:
-    if isinstance(result, CallInRun):
-        result.start_waiting()
-    return result
+def _one_per_type(items: list[Any]) -> Iterable[Any]:
+    """Return an item of each type. Calling `isinstance` for all of them would slow down pipelined calls."""
+    return dict(zip(map(type, items), items, strict=True)).values()
+
+
+def _start(results: list[Any]) -> list[Any]:
+    waiting_types = {type(each) for each in _one_per_type(results) if isinstance(each, CallInRun)}
+    for each in results:
+        if type(each) in waiting_types:
+            each.start_waiting()
+    return results
 
 
 def _parts_of(future: Any) -> Iterable[Result]:
