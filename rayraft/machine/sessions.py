@@ -10,7 +10,7 @@ from heapq import heapify, heappop, heappush, heapreplace
 
 import msgspec
 
-from rayraft.machine.wire.requests import RequestHeader, Status, reply
+from rayraft.machine.wire.requests import WRONG_SHARD_REPLY, RequestHeader, Status, reply
 
 DEFAULT_TTL_MS = 3_600_000  # part of the protocol, so it must never be a per-replica setting
 _NOT_SAVED = -1  # in place of a field that an older version did not save
@@ -67,7 +67,6 @@ class SessionTable:
         "_total_reply_bytes",
         "rules",
         "time",
-        "wrong_shard_reply",
     )
 
     def __init__(self, max_sessions: int = 10_000, max_reply_bytes: int = 64 << 20) -> None:
@@ -82,8 +81,6 @@ class SessionTable:
         # the table, but is not in the digest, because logged digests were computed without it.
         self.rules = 0
         self.time = 0
-        # Not replicated. A group that was started without shards uses `SHARDED_ONLINE_REPLY` instead.
-        self.wrong_shard_reply = reply(Status.WRONG_SHARD)
 
     def __len__(self) -> int:
         return len(self._sessions)
@@ -137,7 +134,7 @@ class SessionTable:
             return reply(Status.SESSION_EXPIRED)
         # After a request for another shard's keys, only repeats are answered: a later one must not overtake it.
         if known.hit_wrong_shard and header.number > known.last_applied_request:
-            return self.wrong_shard_reply
+            return WRONG_SHARD_REPLY
         if header.number == known.last_applied_request + 1:
             return None
         if header.number > known.last_applied_request:
@@ -154,7 +151,7 @@ class SessionTable:
         could be reordered.
         """
         self._sessions[session].hit_wrong_shard = True
-        return self.wrong_shard_reply
+        return WRONG_SHARD_REPLY
 
     def cache_reply(self, header: RequestHeader, answer: bytes) -> None:
         """Cache the reply to an applied request, and drop the replies that the client has confirmed."""

@@ -15,7 +15,6 @@ from rayraft.gateway.protocol import ALL_SHARDS, Description, Target
 from rayraft.gateway.server import Gateway, GatewayConfig
 from rayraft.gateway.tokens import TokenSet
 from rayraft.machine.api.change_feed import Poll
-from rayraft.machine.wire.requests import SHARDED_ONLINE_REPLY
 from tests.gateway.support import WAIT_TIMEOUT
 from tests.sharding.support import Spread, spread
 from tests.sharding.test_redirect import PEOPLE, stop
@@ -42,7 +41,6 @@ class Directory:
 @pytest.mark.long
 def test_handles_follow_to_two_shards_and_back() -> None:
     with spread(1, 1) as diary:
-        diary.groups[0].log.machine.sessions.wrong_shard_reply = SHARDED_ONLINE_REPLY
         directory: Any = Directory(diary)
         gateway = Gateway(GatewayConfig("127.0.0.1", 0, TokenSet([TOKEN]), None, allows_plain=True), directory)
         try:

@@ -33,7 +33,6 @@ PEOPLE = [f"person-{number}" for number in range(12)]
 @pytest.fixture
 def diary() -> Iterator[Spread]:
     with spread(1, 1) as made:
-        made.groups[0].log.machine.sessions.wrong_shard_reply = SHARDED_ONLINE_REPLY
         yield made
 
 
@@ -54,6 +53,14 @@ def unaware(diary: Spread, connect: Any = None) -> Any:
 
 def stop(group: Any) -> None:
     group._on_request = group._on_query = lambda node, data, done: done(ConnectionError("the shard has stopped"))
+
+
+def test_handle_follows_the_rejection_of_a_node_of_the_previous_release(
+    diary: Spread, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rayraft.machine.sessions.WRONG_SHARD_REPLY", SHARDED_ONLINE_REPLY)
+    kv = unaware(diary)
+    assert [kv.note(who, 1) for who in PEOPLE] == [2] * len(PEOPLE)
 
 
 def test_calls_in_flight_apply_once_and_in_order(seeds: Seeds) -> None:

@@ -319,7 +319,7 @@ def reply(status: Status, body: bytes = b"") -> bytes:
 
 
 WRONG_SHARD_REPLY = reply(Status.WRONG_SHARD)
-# Means WRONG_SHARD, from a group that was started without shards.
+# Means WRONG_SHARD, from a node of protocol 17 whose group was started without shards.
 # Clients compare the bytes, so they must not change.
 SHARDED_ONLINE_REPLY = reply(
     Status.REFUSED,

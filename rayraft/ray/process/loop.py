@@ -35,7 +35,7 @@ from rayraft.machine.checks.determinism import Evidence
 from rayraft.machine.checks.packages import InstalledPackages, installed_environment
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.user_code import UserCall
-from rayraft.machine.wire.requests import SHARDED_ONLINE_REPLY, Status, reply
+from rayraft.machine.wire.requests import Status, reply
 from rayraft.raft.types import NO_NODE, Configuration, NodeId
 from rayraft.ray.discovery.link_offers import Offer, listen_for_links, local_link_party, ray_credentials
 from rayraft.ray.discovery.names import is_shard
@@ -187,8 +187,6 @@ class RaftLoop:
             crash_marker = CrashMarker.open_file(directory / "log" / "applying")
             crash_marker.begin_boot(boot_id(), store.last_index())
             machine.record_outcomes(_prepare_for_user_class)
-            if not is_shard(spec.group):
-                machine.sessions.wrong_shard_reply = SHARDED_ONLINE_REPLY
             self._replica = Replica(
                 spec.config,
                 store,

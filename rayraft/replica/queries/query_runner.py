@@ -242,8 +242,7 @@ class QueryRunner:
             else:
                 return question.reply(queries.query(question.packet, ResultSizeBudget()))
         except Elsewhere:
-            status = question.wrong_shard_status
-            return self._machine.sessions.wrong_shard_reply if status is Status.WRONG_SHARD else reply(status)
+            return reply(question.wrong_shard_status)
         except msgspec.DecodeError as error:
             return reply(Status.FAILED, f"malformed queries: {error}".encode())
         except ResultsTooLarge as oversized:

@@ -20,7 +20,7 @@ from rayraft.machine.api.change_feed import (
     response_envelope,
 )
 from rayraft.machine.protocol import StateMachine
-from rayraft.machine.wire.requests import Status, reply
+from rayraft.machine.wire.requests import WRONG_SHARD_REPLY, Status, reply
 from rayraft.machine.wire.spare_polls import decode_any_poll
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
@@ -93,7 +93,7 @@ class WatchHandler:
         if process := polling_process_name(poll):
             self._scheduled_call_proposer.record_keepalive(process, polling=True)
         if not self._services.shard.owns_polled_topics(poll):
-            answer(self._machine.sessions.wrong_shard_reply)
+            answer(WRONG_SHARD_REPLY)
         elif poll.spare and process:
             expires_at = self._clock.turn_start + self._liveness.keepalive_interval
             self._add_poll(WaitingPoll(poll, answer, link, expires_at, is_spare=True))
@@ -117,7 +117,7 @@ class WatchHandler:
         """Return the query for the current state, together with the matching feed position."""
         position, process = self._services.feed.last_event_number, polling_process_name(poll)
         if not self._services.shard.owns_polled_topics(poll):
-            return self._machine.sessions.wrong_shard_reply
+            return WRONG_SHARD_REPLY
         if not (packet := self._machine.encode_scan_query(poll.topic, exact=poll.exact)):
             return self._encode_response(poll, position, [], b"")
         return PreparedQuery(
@@ -162,7 +162,7 @@ class WatchHandler:
             for watcher in [*self.waiting_polls]:
                 if not services.shard.owns_polled_topics(watcher.poll):
                     self._remove_poll(watcher)
-                    watcher.reply_callback(self._machine.sessions.wrong_shard_reply)
+                    watcher.reply_callback(WRONG_SHARD_REPLY)
         if services.feed.last_event_number == self._last_published_event:
             return
         feed, published = services.feed, self._last_published_event
