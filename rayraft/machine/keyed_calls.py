@@ -36,7 +36,7 @@ FULL_MESSAGE = (
     "so this call had no effect. Send it again in a few minutes, when older keys have expired. To need fewer keys, "
     "send batches, do more in each command, or add shards"
 )
-_TEXT_KEY = b"s"  # clients omit this type, because protocol 16 would take it for a part of the fingerprint
+_TEXT_KEY = b"s"  # clients omit this type, so that the fingerprints of earlier rules still match
 
 
 class KeyedCalls:

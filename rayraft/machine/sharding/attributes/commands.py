@@ -55,7 +55,6 @@ class AttributeSurvey(msgspec.Struct):
     unknown: list[str] = []  # the split hook does not name them
     given: list[str] = []  # by the split hook
     has_timers: bool = False  # that cannot move with keys
-    # Nodes of 1.3 send none of the following.
     merged: list[str] = []  # the unknown attributes that the merge hook uses
     drafts: dict[str, Draft] = {}  # for the changed attributes
     by_key: tuple[str, ...] = ()
