@@ -62,9 +62,10 @@ def advice(drafts: Mapping[str, Draft], by_key: Collection[str], hooks: Collecti
     if keyed:
         names = ", ".join(f'"{name}"' for name in (*by_key, *keyed))
         parts.append(
-            f"The keys in {', '.join(keyed)} are keys of rows. To move these entries with them, declare the class with"
-            f"\n\n@rayraft.by_key({names})\n\n"
-            f"Name them in {SPLIT_HOOK} instead only if they are a cache, or a setting that every shard holds whole."
+            f"Some keys in {', '.join(keyed)} are also keys of rows. If each entry belongs to the calls with its key, "
+            f"declare the class with\n\n@rayraft.by_key({names})\n\n"
+            "If calls with other keys use the entries too, as with counts by category, a cache or a setting, give new "
+            f"shards their value in {SPLIT_HOOK} instead, and combine two values in {MERGE_HOOK}."
         )
     if others:
         statements = [line for draft in others.values() if draft.is_per_shard for line in draft.merge]
