@@ -23,6 +23,7 @@ LAYER_OF_READER = {
     "formats.keyvalue_1": "machine",
     "formats.moves": "machine",
     "formats.reload_triggers": "machine",
+    "formats.result_hashes": "machine",
     "formats.step_keys": "workflows",
     "formats.stray_writes": "machine",
 }

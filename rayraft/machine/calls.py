@@ -22,7 +22,6 @@ from contextlib import suppress
 from functools import lru_cache, partial
 from itertools import islice
 from operator import length_hint
-from types import FunctionType
 from typing import Any, ClassVar, NamedTuple, cast
 
 import cloudpickle
@@ -448,38 +447,29 @@ def is_too_large_for_msgpack(result: Any) -> bool:
 
 def pickle_result(result: Any) -> Pickled:
     """Pickle a method's result for the caller, copying its large buffers only when the parts are joined."""
-    parts = PartList()
+    parts = pickle_argument(ResultPickler, {}, result, None)
     try:
-        pickler = ResultPickler(parts, PICKLE_PROTOCOL)
-        pickler.parts = parts
-        pickler.dump(result)
         return Pickled(join(parts))
     finally:
         parts.clear()  # a view that outlives this call would keep commands from resizing its buffer
 
 
-class ResultPickler(cloudpickle.Pickler):  # type: ignore[misc]
+class ResultPickler(CallPickler):
     """Pickles `Sealed` values so that the client's unpickler unseals them."""
 
+    stamps_classes = False
     dispatch_table: ClassVar = ChainMap[type, Any](
         {Sealed: lambda sealed: (pickle.loads, (sealed.data,))}, *cloudpickle.Pickler.dispatch_table.maps
     )
-    parts: PartList | None = None  # the output, while it refers to buffers
 
     def reducer_override(self, obj: Any) -> Any:
-        """Handle code, and instances of a script's classes with slots. NotImplemented selects ordinary pickling."""
+        """Also handle instances of a script's classes with slots. NotImplemented selects ordinary pickling."""
+        reduced = super().reducer_override(obj)
         kind = type(obj)
-        if self.parts is not None:
-            # The object's reducer may overwrite a buffer, in which case the output switches to copies.
-            still_refers_to_buffers = self.parts.before_reducing(kind)
-            if not still_refers_to_buffers:
-                self.parts = None
         is_script_class_with_slots = kind.__module__ == "__main__" and hasattr(kind, "__slots__")
         if is_script_class_with_slots and kind not in self.dispatch_table:
             return reduce_with_slots(obj)
-        if isinstance(obj, (type, FunctionType)):
-            return super().reducer_override(obj)
-        return NotImplemented
+        return reduced
 
 
 def encode_results(results: list[Any]) -> bytes:

@@ -10,14 +10,19 @@ from bisect import bisect_left
 from typing import Any, NamedTuple
 
 import msgspec
+from xxhash import xxh3_128
 
+from rayraft.formats.result_hashes import legacy_comparable_bytes
+from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.calls import Pickled, Raised
-from rayraft.machine.hashing.digest import digest_of
+from rayraft.machine.hashing.columns import encode_plain, hash_chunk
+from rayraft.machine.hashing.digest import Scheme, digest_of
 from rayraft.machine.hashing.images import ImageFinder
-from rayraft.machine.pickling.arguments import PLAIN_TYPES
+from rayraft.machine.wire.requests import RECOVERY_RULES
 
 MIN_HISTORY = 4096  # checksums that are kept for followers that lag
-MAX_ITEMS_HASHED_SEPARATELY = 1000
+_MAX_PLAIN_ITEMS, _MAX_PLAIN_BYTES = 200_000, 4 << 20  # a larger result is hashed in chunks, so other threads can run
+_SCHEME = Scheme(xxh3_128, min_chunked_list=8)  # a digest goes into a CRC, so a cryptographic hash would add nothing
 _RAISED = b"raised"  # stands for any exception, whose message may hold an address
 _NOT_HASHABLE = b"not hashable"
 _encode = msgspec.msgpack.Encoder().encode
@@ -71,8 +76,9 @@ class ResultChain:
 
     def hash_object(self, result: Any) -> None:
         """Hash a result that is about to be pickled, because equal objects can have different pickles."""
+        comparable_bytes = legacy_comparable_bytes if APPLY_CONTEXT.rules < RECOVERY_RULES else _comparable_bytes
         try:
-            self._object_bytes = _comparable_bytes(result, self._images)
+            self._object_bytes = comparable_bytes(result, self._images)
         except Exception:  # the object's hooks may raise anything
             self._object_bytes = _NOT_HASHABLE
 
@@ -142,18 +148,5 @@ class ResultChain:
 
 def _comparable_bytes(result: Any, content: ImageFinder) -> bytes:
     """Return bytes that are equal for equal results."""
-    kind = type(result)
-    if kind not in (list, tuple, dict) or len(result) > MAX_ITEMS_HASHED_SEPARATELY:
-        return digest_of(result, content)
-    items = result.items() if kind is dict else result
-    return b"".join([_comparable_item(item, content) for item in items])
-
-
-def _comparable_item(item: Any, content: ImageFinder) -> bytes:
-    is_flat = type(item) in PLAIN_TYPES or (type(item) is tuple and PLAIN_TYPES.issuperset(map(type, item)))
-    if is_flat:
-        try:
-            return _encode(item)  # several times as fast as a digest
-        except (OverflowError, UnicodeEncodeError, msgspec.EncodeError):
-            pass
-    return digest_of(item, content)
+    encoded = encode_plain(result, _MAX_PLAIN_ITEMS, _MAX_PLAIN_BYTES)
+    return digest_of(result, content, hash_chunk, _SCHEME) if encoded is None else encoded[0]

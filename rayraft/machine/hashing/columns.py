@@ -22,6 +22,7 @@ from rayraft.machine.class_cache import cache_per_class
 from rayraft.machine.hashing.content import has_converter
 from rayraft.machine.hashing.digest import DIGEST_HOOK, TYPES_HASHED_BY_NAME, Walk, sorted_members
 from rayraft.machine.hashing.enums import is_default_pickled_enum
+from rayraft.machine.hashing.images import may_make_image
 from rayraft.machine.pickling.state import cached_property_names, has_custom_state
 from rayraft.machine.sealed import Sealed
 from rayraft.util.plain_trees import CONTAINER_TYPES, PLAIN_TYPES, PlainTree, plain_bytes, plain_tree
@@ -57,6 +58,17 @@ def hash_chunk(items: list[Any], walk: Walk) -> bytes | None:
     return hasher.digest()
 
 
+def encode_plain(value: Any, max_items: int, max_bytes: int) -> tuple[bytes, int] | None:
+    """Return the encoding of a `plain_tree` and the number of its items, or None for another or a larger value."""
+    tree = plain_tree(value, max_items)
+    if tree is None or _has_nan(tree):  # the bits of a NaN depend on the processor
+        return None
+    if _min_length(tree) > max_bytes:  # this only spares the copy
+        return None
+    data = plain_bytes(value)
+    return None if len(data) > max_bytes else (data, sum(map(len, tree.containers)))
+
+
 class _Encoder:
     """Collects the ``parts`` to hash for one chunk. A ``path`` holds the names of the splits that led to a column."""
 
@@ -90,15 +102,11 @@ class _Encoder:
 
     def _add_plain(self, column: list[Any]) -> bool:
         """Encode a column whole, and return whether that was possible."""
-        tree = plain_tree(column, len(column) + self._max_cost - self.cost)
-        if tree is None or _has_nan(tree):  # the bits of a NaN depend on the processor
+        encoded = encode_plain(column, len(column) + self._max_cost - self.cost, _MAX_COPY_BYTES)
+        if encoded is None:
             return False
-        if _min_length(tree) > _MAX_COPY_BYTES:  # this only spares the copy
-            return False
-        data = plain_bytes(column)
-        if len(data) > _MAX_COPY_BYTES:
-            return False
-        self.cost += sum(map(len, tree.containers)) - len(column)
+        data, item_count = encoded
+        self.cost += item_count - len(column)
         self.parts += "plain", data
         return True
 
@@ -141,7 +149,8 @@ class _Encoder:
             raise _Irregular
         if not all(map(_is_hashed_as_pickled, kinds)):
             raise _Irregular
-        if (stand_in := self._walk.stand_in) is not None and stand_in(column[0]) is not column[0]:
+        shown = column if may_make_image(kinds[0]) else column[:1]  # only an image depends on more than the class
+        if (stand_in := self._walk.stand_in) is not None and any(stand_in(each) is not each for each in shown):
             raise _Irregular
         self._charge(len(column))
         if kinds[0] is Sealed:

@@ -34,6 +34,16 @@ _bytes_wrapper_headers: dict[int, bytes] = {}  # by class ID, because a metaclas
 HashChunk: TypeAlias = "Callable[[list[Any], Walk], bytes | None]"  # see `rayraft.machine.hashing.columns`
 
 
+class Scheme(NamedTuple):
+    """The settings of a digest. The defaults are those for states. Logs contain digests, so no scheme may change."""
+
+    new_hasher: Callable[[], Any] = _new_hasher
+    min_chunked_list: int = _MIN_CHUNKED_ITEMS  # only a list's items tend to be alike, which pays in short chunks
+
+
+_STATE_SCHEME = Scheme()
+
+
 class _StreamedList(NamedTuple):
     """A wrapper that is hashed like a list of ``length`` items, without building the list."""
 
@@ -62,12 +72,14 @@ class Walk(dict[int, int]):
     cost by at most `_COSTLY_OBJECT`, which is why every value that exceeds the limits of `Graph` ends the walk.
     """
 
-    __slots__ = ("cost", "costly", "hash_chunk", "new_hasher", "repeated_cost", "stand_in")
+    __slots__ = ("cost", "costly", "hash_chunk", "min_chunked_list", "new_hasher", "repeated_cost", "stand_in")
 
-    def __init__(self, stand_in: Callable[[Any], Any] | None, hash_chunk: HashChunk | None = None) -> None:
+    def __init__(
+        self, stand_in: Callable[[Any], Any] | None, hash_chunk: HashChunk | None = None, scheme: Scheme = _STATE_SCHEME
+    ) -> None:
         self.stand_in = stand_in
         self.hash_chunk = hash_chunk
-        self.new_hasher: Callable[[], Any] = _new_hasher
+        self.new_hasher, self.min_chunked_list = scheme
         self.cost = self.repeated_cost = 0  # in values visited
         self.costly: dict[int, Any] = {}  # by ID; the reference keeps the ID from being reused
 
@@ -85,7 +97,7 @@ class _GraphWalk(Walk):
             _hash_compound(vertex, each, self)
             vertex.size = self.cost
             vertices.append(vertex)
-        return Graph(vertices)
+        return Graph(vertices, self.new_hasher)
 
     def link(self, vertex: Vertex, child: Any) -> None:
         position = self._positions.setdefault(id(child), len(self._objects))
@@ -94,17 +106,22 @@ class _GraphWalk(Walk):
         vertex.parts.append(position)
 
 
-def digest_of(value: Any, stand_in: Callable[[Any], Any] | None = None, hash_chunk: HashChunk | None = None) -> bytes:
+def digest_of(
+    value: Any,
+    stand_in: Callable[[Any], Any] | None = None,
+    hash_chunk: HashChunk | None = None,
+    scheme: Scheme = _STATE_SCHEME,
+) -> bytes:
     """Return 16 bytes that are equal for equal states. Dict order counts, since all replicas insert alike.
 
     ``stand_in`` is called with every object except plain values, containers, classes and functions, and returns what to
     hash in its place. ``hash_chunk`` makes large containers much faster to hash, and changes their digests.
     """
     try:
-        return with_deep_stack(lambda: _digest(value, Walk(stand_in, hash_chunk)))
+        return with_deep_stack(lambda: _digest(value, Walk(stand_in, hash_chunk, scheme)))
     except _TooManyRepeats:
         pass
-    return with_deep_stack(lambda: _GraphWalk(stand_in, hash_chunk).graph_of(value).digest())
+    return with_deep_stack(lambda: _GraphWalk(stand_in, hash_chunk, scheme).graph_of(value).digest())
 
 
 class _LimitedHasher:
@@ -206,7 +223,7 @@ def _hash_compound(hasher: Any, value: Any, walk: Walk) -> None:
     elif kind is list or kind is tuple:
         hasher.update(f"{kind.__name__}{len(value)}:".encode())
         walk.cost += len(value)
-        if len(value) >= _MIN_CHUNKED_ITEMS:
+        if len(value) >= (walk.min_chunked_list if kind is list else _MIN_CHUNKED_ITEMS):
             _hash_items(hasher, value, walk)
             return
         for item in value:  # no further call, since small containers are the most common

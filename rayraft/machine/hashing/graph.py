@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import random
 from collections import defaultdict
+from collections.abc import Callable
 from typing import Any, TypeAlias
 
 DIGEST_SIZE = 16
@@ -49,8 +50,9 @@ class Vertex:
 class Graph:
     """The objects of a value. The first vertex is the root."""
 
-    def __init__(self, vertices: list[Vertex]) -> None:
+    def __init__(self, vertices: list[Vertex], new_tree_hasher: Callable[[], Any]) -> None:
         self._vertices = vertices
+        self._new_tree_hasher = new_tree_hasher  # that of the walk whose digest this must equal
         self._edges: Edges = [_edges_of(vertex) for vertex in vertices]
         self._reaches_cycle = [False] * len(vertices)
         self._min_costs = [0] * len(vertices)
@@ -61,7 +63,7 @@ class Graph:
         self._estimate_cost(0, limit)
         if self._min_costs[0] > limit or self._tree_cost_exceeds(limit):
             return self._graph_digest()
-        hasher = new_hasher()
+        hasher = self._new_tree_hasher()
         self._write_tree(hasher, self._vertices[0], {0: 0})
         return hasher.digest()  # type: ignore[no-any-return]
 
@@ -110,7 +112,7 @@ class Graph:
     def _write_tree(self, hasher: Any, vertex: Vertex, ancestors: dict[int, int]) -> None:
         for part in vertex.parts:
             if isinstance(part, list):
-                members = [new_hasher() for _ in part]
+                members = [self._new_tree_hasher() for _ in part]
                 for member_hasher, member in zip(members, part, strict=True):
                     self._write_tree(member_hasher, member, ancestors)
                 hasher.update(b"".join(sorted(member.digest() for member in members)))

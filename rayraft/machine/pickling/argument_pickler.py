@@ -1,4 +1,4 @@
-"""Pickle calls and sealed values. Their script classes go into a prefix (`class_prefix`), which is pickled once.
+"""Pickle calls, results and sealed values. Their script classes go into a prefix (`class_prefix`), pickled once.
 
 A prefix is reused for the values of one call, and for later calls while a `PickleWatch` finds its classes unchanged.
 The classes of a value are found by trying: pickling starts again with a longer prefix whenever it meets another one.
@@ -17,7 +17,7 @@ from enum import Enum
 from functools import cached_property
 from itertools import islice
 from types import FunctionType
-from typing import Any, ClassVar, TypeAlias
+from typing import Any, ClassVar, TypeAlias, cast
 
 from rayraft.machine.code.class_parts import is_by_value
 from rayraft.machine.code.definition import resolve_namesakes, was_sent, with_stamp
@@ -29,7 +29,7 @@ from rayraft.machine.pickling.arguments import (
     is_flat_container,
     reduce_to_plain_scalar,
 )
-from rayraft.machine.pickling.buffer_streams import Part, PartList
+from rayraft.machine.pickling.buffer_streams import PartList
 from rayraft.machine.pickling.class_prefix import make_prefix, prefix_of
 from rayraft.machine.pickling.fidelity.constants import is_compared_by_identity, is_sentinel
 from rayraft.machine.pickling.watch import PickleWatch, is_class_by_value
@@ -212,7 +212,7 @@ def _current_prefix(
     watch = None
     if last is not None and last.repeats == _REPEATS_BEFORE_WATCH:
         with suppress(Exception):  # pickling reports the error
-            watch = PickleWatch(roots, lambda stream: _new_pickler(kind, stream, {}))
+            watch = PickleWatch(roots, lambda stream: new_pickler(kind, stream, {}))
     prefix = _Prefix(kind, roots, classes)  # after the watch, which then sees what other threads change meanwhile
     prefix.watch = watch
     if last is not None and last.watch is None and watch is None:
@@ -236,7 +236,7 @@ def _take_skip(key: tuple[Any, ...]) -> bool:
     return skips_left > 0
 
 
-def _new_pickler(kind: type[SealPickler], output: Any, classes: ScriptClasses) -> SealPickler:
+def new_pickler(kind: type[SealPickler], output: Any, classes: ScriptClasses) -> SealPickler:
     pickler = kind(output, PICKLE_PROTOCOL)
     pickler.output = output
     pickler.script_classes = classes
@@ -255,13 +255,17 @@ def _dump(
 ) -> SealPickler:
     """Make one attempt to pickle a value, and return the pickler."""
     for _ in range(_MAX_PICKLING_PASSES):
-        pickler = _new_pickler(kind, _CheckedParts(), classes)
+        pickler = new_pickler(kind, _CheckedParts(), classes)
         pickler.output.check_size = check_size
         pickler.may_restart = may_restart
         if prefix is not None:
             pickler.prefix = prefix
             pickler.memo = prefix.template.memo
-        pickler.dump(value)
+        try:
+            pickler.dump(value)
+        except BaseException:
+            pickler.output.clear()  # a view that stays in the traceback would keep its buffer from being resized
+            raise
         may_have_namesakes = len(classes) > 1 and prefix is None and kind.stamps_classes
         # Telling classes of one name apart may change the stamps and IDs that pickles already contain.
         if not (may_have_namesakes and resolve_namesakes([*classes.values()])):
@@ -276,7 +280,7 @@ def pickle_argument(
     value: Any,
     check_size: SizeCheck | None,
     roots: tuple[Any, ...] = (),
-) -> list[Part]:
+) -> PartList:
     """Return the parts of a value's pickle. The values of one call share ``prefixes``. None allows no prefix."""
     classes: ScriptClasses = {}
     prefix = None
@@ -289,14 +293,16 @@ def pickle_argument(
                 prefixes[key] = _current_prefix(key, kind, roots, classes)
             prefix = prefixes[key]
         try:
-            body: list[Part] = _dump(kind, value, classes, True, prefix, check_size).output
+            body: PartList = _dump(kind, value, classes, True, prefix, check_size).output
         except _Restart as restart:
             if restart.root is None or len(roots) == _MAX_ROOTS:
                 break
             roots += (restart.root,)
         else:
-            return body if prefix is None else [prefix.data, *body]
-    return [*_dump(kind, value, classes, check_size=check_size).output]
+            if prefix is not None:
+                body.insert(0, prefix.data)
+            return body
+    return cast(PartList, _dump(kind, value, classes, check_size=check_size).output)
 
 
 def pickle_sealed(prefixes: Prefixes | None, value: Any, check_size: SizeCheck | None = None) -> bytes:

@@ -33,6 +33,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
+from operator import is_
 from typing import Any, BinaryIO, NamedTuple, cast, get_origin
 
 from rayraft.errors import ClassNotLoadable, RayraftError, Unreadable
@@ -60,12 +61,14 @@ _CLOUDPICKLE_MODULE = "cloudpickle.cloudpickle"
 _STACK_GLOBAL = pickle.STACK_GLOBAL[0]  # searching for an integer is several times as fast as for bytes
 _PROTOCOL_5 = pickle.PROTO + b"\x05"
 _MAX_LOCAL_CLASSES = 1000
+_MAX_RESULT_PREFIXES, _MAX_RESULT_PREFIX_BYTES = 64, 256 << 10
 _FIELD_TABLES = "__dataclass_fields__", "_fields", "__pydantic_fields__"
 _EMPTY_STREAM = io.BytesIO()
 # Overrides `loads_result` in workflows and steps, which are shipped by value with their own copies of user classes.
 LOADS_OVERRIDE: ContextVar[Callable[[bytes], Any] | None] = ContextVar("rayraft_own_loads", default=None)
 # What states and calls have referred to in this process. The name is "" for a whole module.
 unpickled_globals: set[ModuleAndName] = set()
+_result_exports: dict[bytes, tuple[Sequence[Any], list[Any]]] = {}  # by prefix, each with its `_bindings_of`
 
 
 class ShippedClasses(dict[ModuleAndName, type]):
@@ -205,28 +208,52 @@ def load_without_prefix(
     return call
 
 
-class _SealedLoader:
-    """Unpickles the sealed values in one result, and loads each of their prefixes once."""
+class _ResultLoader:
+    """Unpickles one result, or the sealed values in one, and looks up each of their prefixes once."""
 
     def __init__(self) -> None:
         self._known_exports: dict[bytes, Sequence[Any]] = {}
         self._last_prefix: bytes | None = None
 
     def load(self, data: bytes) -> Any:
-        prefix = prefix_of(data, self._last_prefix)
-        if prefix is not None and LOADS_OVERRIDE.get() is None:
+        if (own := LOADS_OVERRIDE.get()) is not None:
+            return own(data)
+        if (prefix := prefix_of(data, self._last_prefix)) is not None:
             with suppress(Exception):  # loading it whole has a fallback, and explains errors
                 return self._load_body(data, prefix)
-        return loads_result(data)
+        return loads_with_unpickler(data, ResultUnpickler)
 
     def _load_body(self, data: bytes, prefix: bytes) -> Any:
         self._last_prefix = prefix
         if prefix not in self._known_exports:
-            self._known_exports[prefix] = loads_result(exports_pickle(prefix))
+            self._known_exports[prefix] = _load_exports(prefix)
         exports = self._known_exports[prefix]
         unpickler = ResultUnpickler(body_pickle(data, prefix, exports))
         unpickler.exports = exports
         return unpickler.load()
+
+
+def _load_exports(prefix: bytes) -> Sequence[Any]:
+    """Return the exports of a result's prefix. It is loaded again only if that could give other or changed classes."""
+    exports, before = _result_exports.get(prefix, ((), []))
+    now = _bindings_of(exports)
+    if exports and len(now) == len(before) and all(map(is_, now, before)):
+        return exports
+    exports = loads_with_unpickler(exports_pickle(prefix), ResultUnpickler)
+    if len(_result_exports) >= _MAX_RESULT_PREFIXES:
+        _result_exports.clear()
+    if len(prefix) <= _MAX_RESULT_PREFIX_BYTES:
+        _result_exports[prefix] = exports, _bindings_of(exports)
+    return exports
+
+
+def _bindings_of(exports: Sequence[Any]) -> list[Any]:
+    """Return what the names of the exported classes refer to, and their attributes, which other results may set."""
+    bindings: list[Any] = []
+    for cls in (each for each in exports if isinstance(each, type)):
+        bindings += _lookup_in_main_module(cls.__name__), _imported_class((cls.__module__, cls.__name__))
+        bindings += vars(cls).values()
+    return bindings
 
 
 def loads_result(data: bytes | list[Part]) -> Any:
@@ -234,10 +261,10 @@ def loads_result(data: bytes | list[Part]) -> Any:
 
     Raise Unreadable if a module or class is missing, or the result needs another version's bytecode.
     """
+    if not isinstance(data, list):
+        return _ResultLoader().load(data)
     own = LOADS_OVERRIDE.get()
-    if own is None:
-        return loads_with_unpickler(data, ResultUnpickler)
-    return own(join(data) if isinstance(data, list) else data)
+    return loads_with_unpickler(data, ResultUnpickler) if own is None else own(join(data))
 
 
 def loads_with_unpickler(
@@ -480,7 +507,7 @@ class ResultUnpickler(ClassMappingUnpickler):
 
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) == ("_pickle", "loads"):  # a sealed value
-            return _SealedLoader().load
+            return _ResultLoader().load
         self.last_class_looked_up = module, name
         return open_if_possible if (module, name) == _FOREIGN_CLASS else super().find_class(module, name)
 

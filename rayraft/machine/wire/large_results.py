@@ -6,12 +6,14 @@ import pickle
 import struct
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from itertools import chain
 from operator import length_hint
 from typing import Any, BinaryIO, NamedTuple
 
 from rayraft.errors import CommandFailed, QueryAborted
 from rayraft.machine.calls import Pickled, PickledParts, Raised, ResultPickler, decode_results, encode_results
+from rayraft.machine.pickling.argument_pickler import new_pickler, pickle_argument
 from rayraft.machine.pickling.arguments import PICKLE_PROTOCOL, PLAIN_TYPES, is_flat_container
 from rayraft.machine.pickling.buffer_streams import Part, PartList, PartStream
 from rayraft.machine.sealed import Sealed
@@ -87,22 +89,18 @@ class ResultSizeBudget:
                 self._bytes_used += sum(map(length_hint, result.values())) if kind is dict else 0
                 return result.copy()
             self._deadline = self._deadline or time.monotonic() + MAX_INLINE_PICKLING_SECONDS
-            stream = _CappedParts(MAX_COPIED_RESULT_BYTES - self._bytes_used, self._deadline)
-            try:
-                pickler = ResultPickler(stream, PICKLE_PROTOCOL)
-                pickler.parts = stream.parts
-                pickler.dump(result)
-            except _LimitReached:
-                pass
-            else:
-                self._bytes_used += stream.size
-                if self._bytes_used > MAX_INLINE_RESULT_BYTES:
-                    return PickledParts(stream.parts.frozen())
-                return Pickled(join(stream.parts))
-            finally:
-                stream.parts.clear()  # as in `freeze_result`
+            limits = _PicklingLimits(MAX_COPIED_RESULT_BYTES - self._bytes_used, self._deadline)
+            with suppress(_LimitReached):
+                return self._copy(pickle_argument(ResultPickler, {}, result, limits.check))
         self._bytes_used = MAX_INLINE_RESULT_BYTES + 1
         return UncopiedResult(result)
+
+    def _copy(self, parts: PartList) -> Pickled | PickledParts:
+        try:
+            self._bytes_used += sum(map(len, parts))
+            return PickledParts(parts.frozen()) if self._bytes_used > MAX_INLINE_RESULT_BYTES else Pickled(join(parts))
+        finally:
+            parts.clear()  # as in `pickle_result`
 
     def take(self, calls: list[Any], results: list[Any]) -> Iterator[Any]:
         """Iterate over ``calls`` until their ``results``, which the caller appends meanwhile, exhaust the budget."""
@@ -128,24 +126,23 @@ class ResultSizeBudget:
             raise ResultsTooLarge(results)
 
 
-class _CappedParts:
-    """Collects a pickle until it exceeds ``limit`` bytes or the ``deadline`` passes."""
+class _PicklingLimits:
+    """Ends the pickling of a result once it exceeds ``limit`` bytes or the ``deadline`` passes."""
 
-    __slots__ = ("_deadline", "_extra_seconds", "_limit", "parts", "size")
+    __slots__ = ("_deadline", "_extra_seconds", "_limit", "_size")
 
     def __init__(self, limit: int, deadline: float) -> None:
         self._limit, self._deadline, self._extra_seconds = limit, deadline, 0.0
-        self.parts, self.size = PartList(), 0
+        self._size = 0
 
-    def write(self, data: Any) -> None:
-        if (size := memoryview(data).nbytes) >= LARGE_BUFFER_BYTES:
-            self._extra_seconds = min(self._extra_seconds + size * EXTRA_SECONDS_PER_BYTE, MAX_EXTRA_PICKLING_SECONDS)
-        if self.size > TIME_LIMIT_EXEMPT_BYTES and time.monotonic() > self._deadline + self._extra_seconds:
+    def check(self, size: int) -> None:
+        """Take the ``size`` that the pickle will have with its next part."""
+        if (added := size - self._size) >= LARGE_BUFFER_BYTES:
+            self._extra_seconds = min(self._extra_seconds + added * EXTRA_SECONDS_PER_BYTE, MAX_EXTRA_PICKLING_SECONDS)
+        is_late = self._size > TIME_LIMIT_EXEMPT_BYTES and time.monotonic() > self._deadline + self._extra_seconds
+        if is_late or size > self._limit:
             raise _LimitReached
-        self.size += size
-        if self.size > self._limit:
-            raise _LimitReached
-        self.parts.write(data)
+        self._size = size
 
 
 class _CappedStream:
@@ -216,7 +213,7 @@ def _write_result(result: Any, traceback: str, stream: BinaryIO) -> None:
         for part in result.parts:
             capped.write(part)
     else:
-        ResultPickler(capped, PICKLE_PROTOCOL).dump(result.value if type(result) is UncopiedResult else result)
+        new_pickler(ResultPickler, capped, {}).dump(result.value if type(result) is UncopiedResult else result)
     end = stream.tell()
     stream.seek(start - _LENGTH_PREFIX.size)
     stream.write(_LENGTH_PREFIX.pack(end - start))
