@@ -16,6 +16,7 @@ from cloudpickle import cloudpickle
 from rayraft.machine.code import canonical, classes
 from rayraft.machine.code.former_names import classes_by_former_name
 from rayraft.machine.code.modules import MAIN_MODULE, Overlay, uninstall_overlay
+from rayraft.machine.pickling import unpickling
 
 USER_MODULE = "model_store"
 _load_class = classes.load_first_working_pickle.__wrapped__
@@ -26,6 +27,7 @@ _VARIABLES: list[tuple[dict[str, Any], str, Any]] = [
     (vars(canonical), "_canonical_classes", WeakValueDictionary),
     (vars(canonical), "_classes_in_use", WeakValueDictionary),
     (vars(classes), "load_first_working_pickle", lambda: lru_cache(4)(_load_class)),
+    (vars(unpickling), "_result_exports", dict),
     (sys.modules, MAIN_MODULE, lambda: ModuleType(MAIN_MODULE)),
 ]
 

@@ -41,10 +41,22 @@ def results() -> list[Any]:
     return [*plain, *flat, *objects]
 
 
+def larger_results() -> list[Any]:
+    """Return values on both sides of each limit that decides how a result is hashed."""
+    receipts = [Receipt({"a", str(number)}, Decimal(number)) for number in range(300)]
+    rows = [{"id": number, "tags": ["a", "b"], "size": (0.5, None)} for number in range(100)]
+    limits = [(0,) * 200_000, (0,) * 200_001, (bytes(4_000_000),), (bytes(4 << 20),), [[float("nan")]] * 8]
+    return [rows, receipts[:7], receipts[:8], receipts, dict(enumerate(receipts)), np.arange(5000.0), *limits]
+
+
 class Results:
     @rayraft.command
     def give(self, number: int) -> Any:
         return results()[number]
+
+    @rayraft.command
+    def give_larger(self, number: int) -> Any:
+        return larger_results()[number]
 
 
 def make() -> Sample:
@@ -54,6 +66,8 @@ def make() -> Sample:
     snapshot, index = saved(leader.machine), leader.raft.log.applied
     for number in reversed(range(len(results()) + 1)):  # the first call raises
         group.until(group.caller.submit(leader, "give", number).__len__)
+    for number in range(len(larger_results())):
+        group.until(group.caller.submit(leader, "give_larger", number).__len__)
     group.rest(1.0)  # the leader logs the last checksum
     return Sample(leader.raft.log.entries(1, 1 << 20, leader.raft.log.last + 1), snapshot, index)
 

@@ -11,7 +11,7 @@ import pytest
 import rayraft
 from rayraft.errors import BadCall
 from rayraft.machine.api.context import APPLY_CONTEXT
-from rayraft.machine.calls import decode_calls, decode_results, encode_call, unwrap_result
+from rayraft.machine.calls import decode_calls, decode_results, encode_call, freeze_result, unwrap_result
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.pickling import argument_pickler
 from rayraft.machine.pickling.argument_pickler import pickle_sealed
@@ -20,6 +20,7 @@ from rayraft.machine.pickling.class_prefix import prefix_of
 from rayraft.machine.pickling.portable import find_code
 from rayraft.machine.pickling.unpickling import ClassMappingUnpickler
 from rayraft.machine.sealed import Sealed, same
+from rayraft.machine.wire.large_results import ResultSizeBudget
 from rayraft.machine.wire.requests import COMPARISON_RULES, pack_calls
 from tests.machine.code.support import Client, Node, processes  # noqa: F401
 from tests.machine.code.test_argument_classes import upgrade
@@ -244,6 +245,45 @@ def test_repeated_calls_neither_pickle_nor_load_their_classes(value: str, monkey
     assert not loaded
     first, second, *_, last = node.machine.instance.obj.items
     assert last == first != second
+
+
+@pytest.mark.parametrize("freeze", [freeze_result, lambda result: ResultSizeBudget().freeze(result)])
+@pytest.mark.parametrize("value", VALUES)
+def test_repeated_results_neither_pickle_nor_load_their_classes(
+    value: str, freeze: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client = Client(script=KINDS)
+    for number in range(WARM):
+        unwrap_result(freeze(value_of(client, value.format(number))))
+    pickled = record_calls(monkeypatch, argument_pickler, "make_prefix")
+    loaded = record_calls(monkeypatch, ClassMappingUnpickler, "_find_or_create")
+    result = value_of(client, value.format(99))
+    frozen = freeze(result)
+    assert unwrap_result(frozen) == result
+    assert not pickled
+    assert not loaded
+    Process().activate()
+    assert pickle.loads(frozen.data) == pickle.loads(frozen.data)  # it needs no cache
+
+
+def test_a_result_gets_the_class_that_the_script_has_defined_since() -> None:
+    client = Client(script=KINDS)
+    frozen = [freeze_result(value_of(client, "Job(1)")) for _ in range(WARM)][-1]
+    Process().activate()
+    assert unwrap_result(frozen).n == 1
+    for _ in range(2):  # like a cell of a notebook
+        exec(KINDS, vars(sys.modules["__main__"]))
+        assert type(unwrap_result(frozen)) is sys.modules["__main__"].Job
+
+
+def test_a_caller_without_the_class_gets_the_attributes_that_it_had_for_each_result() -> None:
+    client, limits, results = Client(script=CHANGING), (2, 3, 2), []
+    for limit in limits:
+        value_of(client, "Other").limit = limit
+        results += [freeze_result(value_of(client, "Other()")) for _ in range(WARM)]
+    assert prefix_of(results[-1].data) == prefix_of(results[WARM - 1].data) is not None
+    Process().activate()
+    assert [unwrap_result(each).limit for each in results] == [limit for limit in limits for _ in range(WARM)]
 
 
 def add(node: Node, client: Client, value: str) -> Any:
