@@ -54,7 +54,7 @@ class KeyIsolation:
     def __init__(self, services: Services, obj: Any) -> None:
         self._services = services
         self._object = obj
-        self._attributes = (KEY_VALUE_DATA,) * is_key_value(obj) + declared_attributes(type(obj))
+        self._attributes = (KEY_VALUE_DATA,) * is_key_value(type(obj)) + declared_attributes(type(obj))
         self._legacy = LegacyStrayWatch(services, obj, self._attributes)
 
     def run_command(
