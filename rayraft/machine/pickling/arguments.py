@@ -107,7 +107,9 @@ class _Reducers(ChainMap[type, Any]):
 class ValuePickler(cloudpickle.Pickler):  # type: ignore[misc]
     """Pickles call arguments. Classes from ``__main__`` go by value, since other processes cannot import them."""
 
-    dispatch_table: ClassVar = _Reducers({**FUNCTOOLS_REDUCERS}, *cloudpickle.Pickler.dispatch_table.maps)
+    dispatch_table: ClassVar[ChainMap[type, Any]] = _Reducers(
+        {**FUNCTOOLS_REDUCERS}, *cloudpickle.Pickler.dispatch_table.maps
+    )
 
 
 def reject_argument_type(kind: type, reason: str) -> None:

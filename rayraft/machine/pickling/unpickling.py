@@ -235,11 +235,11 @@ class _ResultLoader:
 
 def _load_exports(prefix: bytes) -> Sequence[Any]:
     """Return the exports of a result's prefix. It is loaded again only if that could give other or changed classes."""
-    exports, before = _result_exports.get(prefix, ((), []))
-    now = _bindings_of(exports)
-    if exports and len(now) == len(before) and all(map(is_, now, before)):
-        return exports
-    exports = loads_with_unpickler(exports_pickle(prefix), ResultUnpickler)
+    known, before = _result_exports.get(prefix, ((), []))
+    now = _bindings_of(known)
+    if known and len(now) == len(before) and all(map(is_, now, before)):
+        return known
+    exports: Sequence[Any] = loads_with_unpickler(exports_pickle(prefix), ResultUnpickler)
     if len(_result_exports) >= _MAX_RESULT_PREFIXES:
         _result_exports.clear()
     if len(prefix) <= _MAX_RESULT_PREFIX_BYTES:
