@@ -13,7 +13,7 @@ from rayraft.machine.sharding.attributes.changes import AttributeChanges
 from rayraft.machine.sharding.moves.commands import Inspection
 from rayraft.machine.sharding.moves.sharing import SharingSearch, keys_from, rows_in_memory
 
-SLOW_INSPECTION_SECONDS: Final = 0.25  # of CPU time; several times as long as a move should take
+SLOW_INSPECTION_SECONDS: Final = 0.1  # of CPU time; twice as long as a move should take
 
 
 class ShardInspector:
@@ -37,8 +37,9 @@ class ShardInspector:
     def search_for_sharing(self, slots: list[int], position: int) -> tuple[str, int]:
         """Search the rows from ``position`` on. Return why ``slots`` cannot move, and the next position or 0."""
         with naming_errors(self._instance, "read"):
-            keys, following = keys_from(self._instance.obj, position)
-            search = SharingSearch(self._instance.obj, set(slots), lambda: self.changes().saved)
+            moving = set(slots)
+            keys, following = keys_from(self._instance.obj, position, moving)
+            search = SharingSearch(self._instance.obj, moving, lambda: self.changes().saved)
             obstacle = search.obstacle(keys)
         return obstacle, 0 if search.is_complete else following
 

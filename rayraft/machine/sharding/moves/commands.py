@@ -233,6 +233,8 @@ class Mover:
     def _delete(self, move: MoveState, view: SlotView, count: int) -> None:
         for name, (container, index) in view.in_memory.items():
             delete_rows(self._object, name, index.keys(container, view.slots))
+            if view.compared_rows:
+                index.order = list(container)
         self._delete_rows_on_disk(move, view, count)
 
     def _delete_rows_on_disk(self, move: MoveState, view: SlotView, count: int) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
 from itertools import chain, filterfalse, islice
 from typing import Any
 
@@ -25,11 +26,13 @@ _HASH_MODULUS = 1 << 8 * HASH_BYTES
 class MemoryIndex:
     """The keys of a dict or set.
 
-    1. After `catch_up`, it has every key of the container, and possibly deleted ones.
+    1. After `compare`, it has every key of the container, and possibly deleted ones.
+    2. Once it is built, it has every key in ``order``: the container's keys, as they were last seen.
     """
 
     def __init__(self, container: Collection[Any]) -> None:
-        self._unread = list(container)[::-1]
+        self.order = list(container)
+        self._unread = self.order[::-1]
         self._known: set[Any] = set()
         self._keys_by_slot: defaultdict[int, list[Any]] = defaultdict(list)
 
@@ -40,6 +43,17 @@ class MemoryIndex:
     def scan(self, count: int) -> None:
         self.catch_up(self._unread[: -count - 1 : -1])
         del self._unread[-count:]
+
+    def compare(self, container: Collection[Any]) -> None:
+        """A dict appends new keys, and comparing the ones before them is five times faster than looking them up."""
+        keys = list(container)
+        self.catch_up(appended := keys[len(self.order) :])
+        self.order += appended
+        with suppress(Exception):  # keys of different types may refuse a comparison
+            if self.order == keys:
+                return
+        self.catch_up(keys)
+        self.order = keys
 
     def catch_up(self, keys: Iterable[Any]) -> None:
         for key in filterfalse(self._known.__contains__, keys):
@@ -223,8 +237,10 @@ class RowIndex:
             self.scan(obj, _ALL)
         for name, container, index in self._indexes(obj):
             if isinstance(index, MemoryIndex):
-                touched = None if self._has_untouched_keys else self._touched_keys
-                index.catch_up(container if touched is None else touched)
+                if self._touched_keys is None or self._has_untouched_keys:
+                    index.compare(container)
+                else:
+                    index.catch_up(self._touched_keys)
                 view.in_memory[name] = container, index
                 view.compared_rows += len(container) if self._touched_keys is None else 0
             elif index.matches(container):

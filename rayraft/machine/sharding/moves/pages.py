@@ -85,8 +85,8 @@ def _rows_in_memory(view: SlotView) -> dict[str, Any]:
         keys = index.keys(container, view.slots)
         if isinstance(container, set):
             rows[name] = keys
-        else:  # the index does not notice when a key is reinserted, and so changes its position
-            ordered = filter(set(keys).__contains__, list(container)) if view.compared_rows else keys
+        else:
+            ordered = filter(set(keys).__contains__, index.order) if view.compared_rows else keys
             rows[name] = {key: container[key] for key in ordered}
     return rows
 

@@ -58,7 +58,7 @@ class Walker:
         found: dict[int, Any] = {}
         references: list[int] = []
         level = roots
-        while level := self.without_constants(level):
+        while level := self._without_constants(level):
             ids = [*map(id, level)]
             references += ids
             new = dict(zip(ids, level, strict=True))
@@ -71,31 +71,31 @@ class Walker:
             level = self._parts(new.values())
         return found, references
 
-    def without_constants(self, values: list[Any]) -> list[Any]:
-        kinds = dict(zip(map(id, map(type, values)), map(type, values), strict=True))
-        wanted = {key for key, kind in kinds.items() if self._nature(kind) is not Nature.CONSTANT}
-        return [*compress(values, map(wanted.__contains__, map(id, map(type, values))))] if wanted else []
+    def _without_constants(self, values: list[Any]) -> list[Any]:
+        kind_ids = [*map(id, map(type, values))]
+        examples = dict(zip(kind_ids, values, strict=True))
+        wanted = {key for key, each in examples.items() if self._nature(type(each)) is not Nature.CONSTANT}
+        return [*compress(values, map(wanted.__contains__, kind_ids))] if wanted else []
 
-    def first_mutable(self, value: Any) -> Any:
-        """Return ``value`` or a part of it that can change, or None. No immutable object is entered twice."""
+    def first_mutable(self, values: list[Any]) -> Any:
+        """Return one of ``values`` or a part of one that can change, or None. No immutable object is entered twice."""
         entered: dict[int, Any] = {}
-        pending = [value]
-        while pending:
-            part = pending.pop()
-            nature = self._nature(type(part))
-            if nature is Nature.CONSTANT or part is self._owner or id(part) in entered or id(part) in self._immutable:
-                continue
-            if nature is Nature.MUTABLE and not _is_inert(part):
-                return part
-            entered[id(part)] = part
-            if isinstance(part, MappingProxyType):
-                pending += part.values()
-            elif _is_frozen(type(part)):  # unlike its ``__dict__``
-                pending += [each for name, each in attributes_of(part).items() if not name.startswith("__")]
-            elif isinstance(part, tuple):
-                pending += part
-            elif nature is Nature.WRAPPER:
-                pending += self._parts([part])
+        while level := self._without_constants(values):
+            values = []
+            for part in level:
+                if part is self._owner or id(part) in entered or id(part) in self._immutable:
+                    continue
+                entered[id(part)] = part
+                if isinstance(part, tuple):
+                    values += part
+                elif (nature := self._nature(type(part))) is Nature.MUTABLE and not _is_inert(part):
+                    return part
+                elif isinstance(part, MappingProxyType):
+                    values += part.values()
+                elif _is_frozen(type(part)):  # unlike its ``__dict__``
+                    values += [each for name, each in attributes_of(part).items() if not name.startswith("__")]
+                elif nature is Nature.WRAPPER:
+                    values += self._parts([part])
         self._immutable |= entered
         return None
 

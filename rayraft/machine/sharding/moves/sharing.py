@@ -27,10 +27,13 @@ def rows_in_memory(obj: Any) -> dict[str, Any]:
     return {name: rows for name, rows in containers_of(obj).items() if not isinstance(rows, DiskDict)}
 
 
-def keys_from(obj: Any, position: int) -> tuple[Keys, int]:
-    """Return the next keys to search in each container, and the position after them, or 0 at the end."""
+def keys_from(obj: Any, position: int, moving: Container[int]) -> tuple[Keys, int]:
+    """Return the next keys of ``moving`` slots in each container, and the position after them, or 0 at the end."""
     containers, end = rows_in_memory(obj), position + ROWS_PER_SEARCH
-    keys = {name: [*islice(rows, position, end)] for name, rows in containers.items()}
+    keys = {
+        name: [key for key in islice(rows, position, end) if slot_for_row(key) in moving]
+        for name, rows in containers.items()
+    }
     return keys, end if any(len(rows) > end for rows in containers.values()) else 0
 
 
@@ -49,15 +52,12 @@ class SharingSearch:
         parts, references = self._walker.walk(self._contents(keys))
         counts = Counter(references)
         has_views = any(each.base is not None for each in _arrays(parts.values()))
-        if has_views or self._any_mutable(_referenced_elsewhere(parts, counts)):
+        if has_views or self._walker.first_mutable(_referenced_elsewhere(parts, counts)) is not None:
             self.is_complete = True
             return self._compare_slots(self._rows, self._attributes())
-        if self._any_mutable(part for key, part in parts.items() if counts[key] > 1):
+        if self._walker.first_mutable([part for key, part in parts.items() if counts[key] > 1]) is not None:
             return self._compare_slots(keys, {})
         return ""
-
-    def _any_mutable(self, values: Iterable[Any]) -> bool:
-        return any(self._walker.first_mutable(value) is not None for value in values)
 
     def _contents(self, keys: Keys) -> list[Any]:
         contents: list[Any] = []
@@ -84,7 +84,7 @@ class SharingSearch:
         for slot in sorted(groups.keys() - {_STAYING}):
             parts, _ = self._walker.walk(self._contents(groups[slot]), seen)
             for key in filter(seen.__contains__, parts):
-                if (shared := self._walker.first_mutable(parts[key])) is not None:
+                if (shared := self._walker.first_mutable([parts[key]])) is not None:
                     return _refusal(describe(slot, parts[key]), describe(slots[key], parts[key]), shared)
             slots |= dict.fromkeys(parts, slot)
             seen |= parts
