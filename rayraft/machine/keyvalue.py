@@ -10,13 +10,10 @@ from typing import TYPE_CHECKING, Any
 
 from sortedcontainers import SortedList
 
-from rayraft.errors import BadCall
-from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.api.context import after, cancel, emit, on_process_exit, ordered
 from rayraft.machine.api.decorators import any_time, command, query
 from rayraft.machine.code.former_names import renamed_from
 from rayraft.machine.sealed import number, same
-from rayraft.machine.wire.requests import RECOVERY_RULES
 
 if TYPE_CHECKING:
     from rayraft.machine.typed import HandleMembers
@@ -95,11 +92,6 @@ class KeyValue(HandleMembers):
         """
         if ttl is not None:
             _check_ttl(self, ttl)
-        if owned is True and APPLY_CONTEXT.is_in_command() and APPLY_CONTEXT.rules >= RECOVERY_RULES:
-            raise BadCall(
-                "put(owned=True) was called by another command, which cannot tell who its caller is. Pass "
-                "rayraft.this_process() to that command, and give that value as owned"
-            )
         self._set(key, value)
         if self._notes is not None or ttl is not None or owned:
             self._end_later(_plain(key), ttl, owned)

@@ -47,9 +47,9 @@ def test_subclass_of_the_store_gets_the_owner_in_inherited_and_overridden_writes
         with registry.batch() as batch:
             batch.compare_and_swap("c", None, 0, owned=True)
         registry.register("d", owned=rayraft.this_process())
+        assert dict(registry.scan()) == dict.fromkeys("abcd", rayraft.this_process())
         with pytest.raises(rayraft.BadCall, match="this_process"):
             registry.register("e", owned=True)
-        assert dict(registry.scan()) == dict.fromkeys("abcd", rayraft.this_process())
 
 
 def test_older_entry_with_a_key_that_has_no_owner_replays_as_it_ran(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -21,7 +21,7 @@ from rayraft.machine.api.services import Services
 from rayraft.machine.api.timers import AtEnd, Timer
 from rayraft.machine.calls import encode_call
 from rayraft.machine.disk.rows import CURRENT
-from rayraft.machine.wire.requests import TIMER_RULES
+from rayraft.machine.wire.requests import RECOVERY_RULES, TIMER_RULES
 from rayraft.util.parameters import Duration, to_seconds
 
 
@@ -119,6 +119,11 @@ def on_process_exit(process: str, method: Callable[..., Any], *args: Any, **kwar
     services = _services_for_command("on_process_exit")
     if services is None:
         return 0
+    if process == str(True) and APPLY_CONTEXT.rules >= RECOVERY_RULES:  # how `KeyValue.put` passes on ``owned=True``
+        raise BadCall(
+            "put(owned=True) was called by another command, which cannot tell who its caller is, so the key has no "
+            "owner. Pass rayraft.this_process() to that command, and give that value as owned"
+        )
     return services.timers.add(AtEnd(process, name, encode_call(name, args, kwargs)))
 
 
