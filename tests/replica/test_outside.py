@@ -35,6 +35,7 @@ from rayraft.machine.pickling.recursion import save_to_bytes
 from rayraft.machine.pickling.unpickling import ShippedClasses
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.types import NodeId
+from rayraft.workflows.engine.threads import adopt_threads
 from tests.replica.test_agreement import Agreeing, refusals
 
 SIZES = pytest.mark.parametrize("voters", [(1,), (1, 2, 3)], ids=["one", "three"])
@@ -155,6 +156,13 @@ def test_only_use_of_the_outside_world_takes_a_snapshot(
     group = Agreeing(Importer, voters=(1,))
     assert group.call("act", action, str(upload)) is None
     assert group.snapshot_count == len(group.warnings) == (action in OUTSIDE_ACTIONS)
+
+
+def test_thread_is_observed_in_a_process_that_has_run_a_workflow(upload: Path) -> None:
+    adopt_threads()
+    group = Agreeing(Importer, voters=(1,))
+    group.call("act", "thread", str(upload))
+    assert group.snapshot_count == 1
 
 
 @SIZES

@@ -49,9 +49,9 @@ def is_users_reading(frame: FrameType | None) -> bool:
     return _serves_users_method(frame, _PACKAGES_WITH_REAL_SOURCES, "rayraft.")
 
 
-def is_users_submission(frame: FrameType | None) -> bool:
-    """Return whether ``frame`` sends a call for the user's method, which it does through Ray or rayraft's client."""
-    return _serves_users_method(frame, _INCIDENTAL_PACKAGES, "rayraft.machine.")
+def is_users_submission(frame: FrameType | None, *, is_in_helper: bool = False) -> bool:
+    """Return whether ``frame`` sends a call or starts a thread for the user's method, even through rayraft's code."""
+    return _serves_users_method(frame, _INCIDENTAL_PACKAGES, "rayraft.machine.", has_users_frame=is_in_helper)
 
 
 def is_users_access(frame: FrameType | None, *, is_in_helper: bool) -> bool:

@@ -10,11 +10,10 @@ import sys
 import threading
 import zoneinfo
 from pathlib import Path
-from types import FrameType
 from typing import Any
 from weakref import WeakSet
 
-from rayraft.machine.ambient.callers import is_users_access
+from rayraft.machine.ambient.callers import is_users_access, is_users_submission
 from rayraft.machine.ambient.time_zone import LOCAL_ZONE_FILE, ZONE_DIRECTORY
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.code.modules import is_installed_file
@@ -26,7 +25,7 @@ _EVENTS = frozenset(
         *_READING_EVENTS,
         *_THREAD_EVENTS,
         *("os.chmod", "os.chown", "os.link", "os.mkdir", "os.remove", "os.rename", "os.rmdir", "os.symlink"),
-        *("os.truncate", "os.utime", "os.getxattr", "os.setxattr", "sqlite3.connect"),
+        *("os.truncate", "os.utime", "sqlite3.connect"),
         *("socket.bind", "socket.connect", "socket.sendmsg", "socket.sendto", "http.client.send"),
         *("socket.getaddrinfo", "socket.gethostbyaddr", "socket.gethostbyname", "socket.gethostname"),
         *("subprocess.Popen", "os.fork", "os.forkpty", "os.kill", "os.posix_spawn", "os.system"),
@@ -44,20 +43,16 @@ def _on_event(event: str, args: tuple[Any, ...]) -> None:
     """Python calls this for every audit event of the process, such as each call of `id`."""
     if event not in _EVENTS or APPLY_CONTEXT.entry_services is None:
         return
-    if not _serves_command(sys._getframe().f_back):
+    is_in_helper = not APPLY_CONTEXT.is_in_command()
+    if is_in_helper and not (_helpers and threading.current_thread() in _helpers):
         return
+    frame = sys._getframe().f_back
     if event in _THREAD_EVENTS:
         thread = getattr(args[0], "__self__", None)
-        if isinstance(thread, threading.Thread):
+        if isinstance(thread, threading.Thread) and is_users_submission(frame, is_in_helper=is_in_helper):
             _helpers.add(thread)
-    elif not _is_repeatable(event, args):
+    elif is_users_access(frame, is_in_helper=is_in_helper) and not _is_repeatable(event, args):
         APPLY_CONTEXT.on_outside()
-
-
-def _serves_command(frame: FrameType | None) -> bool:
-    if APPLY_CONTEXT.is_in_command():
-        return is_users_access(frame, is_in_helper=False)
-    return bool(_helpers) and threading.current_thread() in _helpers and is_users_access(frame, is_in_helper=True)
 
 
 def _is_repeatable(event: str, args: tuple[Any, ...]) -> bool:
