@@ -85,7 +85,7 @@ def _has_inner_view(parts: list[Any], references: dict[int, int]) -> bool:
 
 
 def _mutable_parts(holder: tuple[Any, ...]) -> tuple[list[Any], defaultdict[int, int], bool]:
-    """Return the parts, the number of references to each from inside the value, and whether any is opaque."""
+    """Return the parts, in the same order the number of inner references to each, and whether any is opaque."""
     parts: list[Any] = []
     references: defaultdict[int, int] = defaultdict(int)
     constants = _constant_types()
@@ -100,14 +100,15 @@ def _mutable_parts(holder: tuple[Any, ...]) -> tuple[list[Any], defaultdict[int,
             kind = _Kind.TRANSPARENT if cls in _TRANSPARENT_TYPES else _kind_of(cls)
             if kind is _Kind.CONSTANT:
                 continue
-            if id(part) not in references:
+            key = id(part)  # only once, because each call is an audit event
+            if key not in references:
                 parts.append(part)
                 if kind is _Kind.OPAQUE or (kind is _Kind.ARRAY and part.dtype.hasobject and part.dtype.kind != "O"):
                     has_opaque_part = True
                 else:
                     transparent.append(part)
                     in_arrays += _array_parts(part) if kind is _Kind.ARRAY else ()
-            references[id(part)] += 1
+            references[key] += 1
         level = gc.get_referents(*transparent) + in_arrays
     return parts, references, has_opaque_part
 
@@ -152,11 +153,11 @@ def shared_parts(holders: list[Any]) -> set[int]:
     parts, expected, _ = _mutable_parts((holders,))
     exempt = {id(holders), *map(id, holders)}
     parts.append([])  # as in `sharing`
-    counts = [*map(sys.getrefcount, parts)]
+    *counts, added = map(sys.getrefcount, parts)
     referenced = [
         part
-        for part, count in zip(parts, counts, strict=True)
-        if count - counts[-1] > expected[id(part)] and id(part) not in exempt
+        for part, count, (key, inner) in zip(parts[:-1], counts, expected.items(), strict=True)
+        if count - added > inner and key not in exempt
     ]
     return set(_mutable_parts((referenced,))[1]) - {id(referenced)} if referenced else set()
 

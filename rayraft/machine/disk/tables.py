@@ -22,7 +22,6 @@ from rayraft.machine.disk.values import (
     decode_record,
     encode_record,
     is_package_class,
-    is_pickled_in,
     record_hash,
     sum_of_hashes,
     with_class_positions,
@@ -286,18 +285,13 @@ class StoredTable:
             self._rows.open_values.setdefault(row_key, (value, self._store_new))
 
     def _store_changes(self, row_key: bytes, value: Any, *, is_new: bool = False) -> None:
-        """Store an open value again. ``is_new`` means that the running command has assigned it.
-
-        Only then may equal pickles stand for equal hashes. An older hash can differ after a class is renamed, and
-        whether two pickles are equal can differ between nodes.
-        """
+        """Store an open value again. ``is_new`` means that the running command has assigned it."""
         if not is_new and self._number <= _LOADING.last_table:
             return
         self.kept.pop(row_key, None)  # if it cannot be stored, only this command fails
-        record = old = self._rows.get(row_key)
+        old = self._rows.get(row_key)
         try:
-            if not (is_new and record and is_pickled_in(record, value, self._classes)):
-                record = encode_record(row_key[TABLE_PREFIX_BYTES:], value, self._classes)
+            record = encode_record(row_key[TABLE_PREFIX_BYTES:], value, self._classes, old or b"", is_recent=is_new)
         except (TypeError, ValueError) as error:
             kind = TypeError if isinstance(error, TypeError) else ValueError
             raise kind(

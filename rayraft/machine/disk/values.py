@@ -31,6 +31,7 @@ from rayraft.machine.pickling.locks import reduce_lock
 from rayraft.machine.pickling.recursion import PICKLE_PROTOCOL
 from rayraft.machine.sealed import Sealed
 from rayraft.machine.wire.requests import ACTOR_RULES, FALLBACK_RULES
+from rayraft.util.plain_trees import plain_tree
 
 MAX_VALUE_BYTES = 64 << 20
 HASH_BYTES = 8
@@ -67,6 +68,8 @@ class _RecordPickler(cloudpickle.Pickler):  # type: ignore[misc]
             if obj not in self._classes:
                 self._classes.append(obj)
             return _class_at, (self._classes.index(obj),)
+        if obj is _class_at:  # cloudpickle would take long to find that it can be imported
+            return NotImplemented
         if hasattr(type(obj), "_is_disk_dict"):
             raise TypeError("it contains a DiskDict. Use one DiskDict with tuples as keys instead")
         if not APPLY_CONTEXT.predates(ACTOR_RULES) and (lock := reduce_lock(obj)):
@@ -89,8 +92,13 @@ class _RecordUnpickler(GuardedUnpickler):
         return super().find_class(module, name) if found is None else found
 
 
-def encode_record(key: bytes, value: Any, classes: list[type]) -> bytes:
-    """Raise TypeError if the value cannot be pickled, and ValueError if it is too large."""
+def encode_record(key: bytes, value: Any, classes: list[type], old: bytes = b"", *, is_recent: bool = False) -> bytes:
+    """Raise TypeError if the value cannot be pickled, and ValueError if it is too large.
+
+    The row's ``old`` record spares an unchanged value its digest. Whether two pickles are equal can differ between
+    nodes, so the hash must be certain to be the same: either the running command wrote the record (``is_recent``), or
+    the value has only built-in types. Any other hash can differ after a class is renamed or a package is upgraded.
+    """
     kind = type(value)
     if kind is bytes:
         tag, data = _BYTES, value
@@ -102,6 +110,8 @@ def encode_record(key: bytes, value: Any, classes: list[type]) -> bytes:
         tag, data = _SCALAR, pickle.dumps(value, 3)  # this protocol has no frames, so it is the shortest
     else:
         tag, data = _PICKLE, _pickle(value, classes)
+        if tag + data == old[HASH_BYTES:] and (is_recent or plain_tree(value) is not None):
+            return old
     if len(data) > MAX_VALUE_BYTES:
         raise ValueError(
             f"a value of {len(data):,} bytes exceeds the limit of {MAX_VALUE_BYTES:,} for a value on disk: split it "
@@ -123,11 +133,6 @@ def is_package_class(cls: type) -> bool:
 @lru_cache(maxsize=1024)
 def is_installed(file: str) -> bool:
     return not SITE_DIRECTORIES.isdisjoint(Path(file).parts)
-
-
-def is_pickled_in(record: bytes, value: Any, classes: list[type]) -> bool:
-    """Return whether a mutable value pickles to exactly this record's data. This is much cheaper than its digest."""
-    return _pickle(value, classes) == record[_DATA_START:]
 
 
 def _pickle(value: Any, classes: list[type]) -> bytes:

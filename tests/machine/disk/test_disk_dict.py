@@ -287,3 +287,22 @@ def test_determinism_check_accepts_sets_in_a_disk_dict_unless_their_order_is_use
     rayraft.check_determinism(Tags, calls)
     with pytest.raises(StateDiverged, match="order"):
         rayraft.check_determinism(Tags, [*calls, ("order", ("a",))])
+
+
+@pytest.mark.parametrize(("value", "digests"), [({"pages": [1, 2]}, 0), ([range(3)], 1)])
+def test_a_value_that_a_command_only_reads_is_hashed_again_unless_it_is_plain(
+    machine: ObjectMachine, monkeypatch: pytest.MonkeyPatch, value: Any, digests: int
+) -> None:
+    run(machine, "do", lambda crawl: crawl.seen.update(page=value))
+    before = machine.digest()
+    hashed = []
+    digest_of = values.content_digest
+
+    def counted(each: Any) -> bytes:
+        hashed.append(each)
+        return digest_of(each)
+
+    monkeypatch.setattr(values, "content_digest", counted)
+    assert run(machine, "do", lambda crawl: len(crawl.seen["page"])) == 1
+    assert hashed == [value] * digests
+    assert machine.digest() == before

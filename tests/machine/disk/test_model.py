@@ -340,7 +340,7 @@ def snapshot_without_buffer(patch: pytest.MonkeyPatch) -> None:
 
 BUGS: dict[str, Plant] = {
     "changes in place are lost": lambda patch: patch.setattr(StoredTable, "_store_changes", lambda *_, **__: None),
-    "changes after assignment are lost": lambda patch: patch.setattr(tables, "is_pickled_in", lambda *_: True),
+    "changes after assignment are lost": lambda patch: patch.setattr(StoredTable, "_store_new", lambda *_: None),
     "a value is let go while a part is held": lambda patch: patch.setattr(
         references.gc, "get_referents", lambda *_: []
     ),
