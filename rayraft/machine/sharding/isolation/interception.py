@@ -52,34 +52,35 @@ class Interceptions:
     """The containers that one call has listeners for. `end` must follow, whatever the call does."""
 
     def __init__(self) -> None:
-        self._containers: list[tuple[Any, type, ctypes.c_void_p]] = []
+        self._containers: list[tuple[Any, int, ctypes.c_void_p, int | None]] = []
 
     def add(self, container: Any, listener: Listener) -> None:
         """Listen to a dict, set or `StoredTable`, unless it already has a listener."""
-        if id(container) not in _listeners:
+        address = id(container)  # only once, because each call is an audit event
+        if address not in _listeners:
             cls: type = type(container)
             subclass = _intercepting_subclass(cls)
             if cls.__dictoffset__ and cls.__flags__ & _INLINE_VALUES_FLAG:
                 _set_class(container, cls)  # moves the attributes into a dict, where the subclass finds them too
-            field = _type_field(container)
-            self._containers.append((container, cls, field))
-            _listeners[id(container)] = listener
+            field = _type_field(address)
+            self._containers.append((container, address, field, field.value))
+            _listeners[address] = listener
             field.value = id(subclass)
 
     def end(self) -> None:
         while self._containers:
-            container, cls, field = self._containers.pop()
-            field.value = id(cls)
-            del _listeners[id(container)]
+            _container, address, field, own_type = self._containers.pop()
+            field.value = own_type
+            del _listeners[address]
 
 
-def _type_field(container: Any) -> ctypes.c_void_p:
+def _type_field(address: int) -> ctypes.c_void_p:
     """Return the pointer to an object's type, since Python lets only its own classes assign ``__class__``.
 
     Changing it is safe because the subclass adds no field, both types stay alive, and the container gets its own type
     back before it can be freed.
     """
-    return ctypes.c_void_p.from_address(id(container) + _TYPE_OFFSET)
+    return ctypes.c_void_p.from_address(address + _TYPE_OFFSET)
 
 
 @cache
@@ -110,11 +111,12 @@ def _with_own_type(cls: type, name: str) -> Callable[..., Any]:
 
     def method(self: Any, /, *args: Any) -> Any:
         subclass = type(self)
-        _type_field(self).value = id(cls)
+        field = _type_field(id(self))
+        field.value = id(cls)
         try:
             return getattr(self, name)(*args)
         finally:
-            _type_field(self).value = id(subclass)
+            field.value = id(subclass)
 
     return method
 
