@@ -24,12 +24,14 @@ from rayraft.client.requests.lane import CallLane, SentRequest
 from rayraft.client.requests.node_errors import copy_error
 from rayraft.client.requests.pipeline import Pipeline
 from rayraft.client.requests.session import OPEN_SESSION_REQUEST_NUMBER
+from rayraft.client.requests.streaming import unmix
 from rayraft.client.results import Packet, Result
 from rayraft.client.started import unfinished_commands
 from rayraft.client.watches.polls import ChangeFeedPolls, PollCallback
 from rayraft.errors import BadCall, ClientClosed, WrongGroup
 from rayraft.machine.api.change_feed import Poll
 from rayraft.machine.sharding.shard import Elsewhere
+from rayraft.machine.streamed_queries import STREAMED_QUERY, is_streamed
 from rayraft.machine.wire.wait_polls import WaitPoll
 from rayraft.util.locks import new_rlock
 from rayraft.util.per_process import current_process, reset_after_fork
@@ -203,7 +205,7 @@ class Client(Pipeline):
             if try_acquire(self.lock, LOCK_TIMEOUT_SECONDS, acquired):
                 self.backlog.join_direct_call()
                 self.backlog.commands.close_current_packet()
-            returned = [packet for packet in self._drained if not packet.done]
+            returned = self._packets_sent_indirectly()
             packets = [packet for packet in self.backlog.commands.packets() + returned if packet.sent_call_count]
         finally:
             if acquired:
@@ -214,6 +216,10 @@ class Client(Pipeline):
         if packets:
             self.thread.wake()  # send them now, without waiting for more callers
         return packets
+
+    def _packets_sent_indirectly(self) -> list[Packet]:
+        """Return the pending commands that are in no lane, because other clients or packets carry them."""
+        return [packet for packet in self._drained + self.backlog.commands.split_packets if not packet.done]
 
     # --- keys owned by other shards -----------------------------------------------------------------------------------
 
@@ -252,6 +258,7 @@ class Client(Pipeline):
             drained = self._take_calls_in_order()
             self.backlog.recount()
             self._drained = [packet for reads, packet in drained if reads is None]
+            drained = [run for reads, packet in drained for run in _without_streaming(reads, packet)]
             polls = self._polls.take_all()
             self.leave_waiting_lines()
             self.sender.end_session()
@@ -438,7 +445,7 @@ class Client(Pipeline):
     def take_calls_of(self, owner: CallOwner) -> list[Callable[[BaseException], None]]:
         """Return functions that fail the owner's pending calls and polls. Hold the lock, but call them without it."""
         failures: list[Callable[[BaseException], None]] = [*self._polls.take_callbacks_of(owner)]
-        for packet in self.backlog.close_packets():
+        for packet in self.backlog.close_packets() + self.backlog.commands.split_packets:
             if positions := [at for at in range(len(packet.calls)) if packet.owners.get(at) is owner]:
                 failures.append(partial(packet.abort, positions))
         for lane in self.backlog.queries.values():
@@ -535,9 +542,17 @@ class Client(Pipeline):
         self._close_reason = self.backlog.new_call_error = ClientClosed(
             FORKED_CALL_MESSAGE if self.gateway is not None else FORKED_MESSAGE
         )
-        for packet in self.backlog.packets() + self._drained + [call.outcome for call in self.waiting_room.calls()]:
+        outcomes = [call.outcome for call in self.waiting_room.calls()]
+        for packet in self.backlog.packets() + self._packets_sent_indirectly() + outcomes:
             if not packet.done:
                 packet.abandon(self._close_reason)
+
+
+def _without_streaming(reads: Reads | None, packet: Packet) -> list[tuple[Reads | None, Packet]]:
+    """Return a packet's calls in a form that any shard accepts."""
+    if STREAMED_QUERY in packet.call_counts and packet.seal():
+        return unmix(packet)
+    return [(reads, packet)]
 
 
 def wait_for_pending_commands(event: str) -> None:
@@ -622,8 +637,10 @@ def report_unanswered(packets: Collection[Packet], event: str) -> None:
 
 def _describe_pending(packets: Collection[Packet]) -> str:
     """Return a count such as "3 commands", or an empty string if there are none to report."""
-    count = sum(
-        packet.sent_call_count for packet in packets if not packet.done and packet.deadline != ALREADY_REPORTED_DEADLINE
+    pending = [packet for packet in packets if not packet.done and packet.deadline != ALREADY_REPORTED_DEADLINE]
+    count = sum(packet.sent_call_count for packet in pending)
+    count -= sum(
+        is_streamed(call) for packet in pending if STREAMED_QUERY in packet.call_counts for call in packet.calls
     )
     if not count:
         return ""

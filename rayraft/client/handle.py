@@ -37,7 +37,7 @@ from rayraft.client.other_python import OtherPython
 from rayraft.client.process.identity import this_process
 from rayraft.client.process.provider import DEFAULT_TIMEOUT_S as DEFAULT_TIMEOUT_S
 from rayraft.client.process.provider import ClientProvider as ClientProvider
-from rayraft.client.reads import LINEARIZABLE, Reads
+from rayraft.client.reads import LINEARIZABLE, LOOKUP_READS, Reads
 from rayraft.client.redirect import HandleSettings, reject_call, splittable
 from rayraft.client.requests.backlog import check_batch_size, check_call_size
 from rayraft.client.results import Packet, Result
@@ -49,6 +49,7 @@ from rayraft.machine.api.guards import WAITING_METHODS_KEY
 from rayraft.machine.calls import KEY_PROBE, encode_call, encode_fenced
 from rayraft.machine.pickling.arguments import SealedArguments, SizeCheck
 from rayraft.machine.sharding.shard import THIS_SHARD_ONLY, Elsewhere, encode_broadcast
+from rayraft.machine.streamed_queries import STREAMED_METHODS
 from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
 
 if TYPE_CHECKING:
@@ -514,6 +515,11 @@ def _resolve_owned_argument(group: Group, name: str, kwargs: dict[str, Any]) -> 
     return kwargs
 
 
+def _is_lookup(group: Group, name: str) -> bool:
+    """Return whether a query may be streamed. Only a built-in store seals the default of ``get``."""
+    return name in STREAMED_METHODS and "default" in group.sealed.get("get", ())
+
+
 def is_waiting(group: Group, name: str) -> bool:
     """Return whether a method had a guard (``when=``) when the handle was made."""
     return name in group.sealed.get(WAITING_METHODS_KEY, ())
@@ -556,6 +562,8 @@ class Method:
         else:
             reads = handle._reads
             encode = _encode_single_shard if handle._single_shard else encode_call
+            if reads == LINEARIZABLE and not handle._single_shard and _is_lookup(handle._group, name):
+                reads = LOOKUP_READS
         sealed = handle._group.sealed.get(name, {})  # the arguments that are pickled separately
         check: SizeCheck = partial(check_call_size, handle._access.config)
         owner = handle._access.owner

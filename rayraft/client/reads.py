@@ -38,4 +38,5 @@ class Reads:
 
 
 LINEARIZABLE = Reads()
+LOOKUP_READS = Reads()  # equal to `LINEARIZABLE`, but its identity marks the queries that may be streamed
 MONITORING_READS = Reads(max_age=MONITORING_READ)  # linearizable reads made by monitoring tools

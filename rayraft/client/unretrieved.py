@@ -16,6 +16,7 @@ from rayraft.client.process.process_exit import ExitStage, call_at_exit
 from rayraft.machine.calls import ENVELOPES, Raised, decode_msgpack_call
 from rayraft.machine.pickling.portable import first_string
 from rayraft.machine.sharding.shard import BROADCAST_CALL, Elsewhere
+from rayraft.machine.streamed_queries import from_streamed, is_streamed
 from rayraft.util.locks import new_lock
 from rayraft.util.per_process import PerProcess, current_process
 
@@ -127,7 +128,7 @@ def report_unretrieved() -> None:
 
 
 def _method_name(call: bytes) -> str:
-    item = decode_msgpack_call(call)
+    item = decode_msgpack_call(from_streamed(call) if is_streamed(call) else call)
     if type(item) is bytes:
         return first_string(item)
     return _method_name(item[-1]) if item[0] in (*ENVELOPES, BROADCAST_CALL) else str(item[0])

@@ -67,6 +67,7 @@ from rayraft.machine.sharding.attributes.commands import AttributeCommands
 from rayraft.machine.sharding.attributes.inspection import ShardInspector
 from rayraft.machine.sharding.attributes.reloading import ObjectReloader
 from rayraft.machine.sharding.moves.commands import READ_PAGE, Mover
+from rayraft.machine.sharding.moves.partitions import is_key_value
 from rayraft.machine.sharding.shard import (
     BROADCAST_CALL,
     FOREIGN_KEY_REASON,
@@ -75,6 +76,7 @@ from rayraft.machine.sharding.shard import (
     raise_wrong_shard,
 )
 from rayraft.machine.snapshots import Snapshots
+from rayraft.machine.streamed_queries import STREAMED_METHODS, STREAMED_QUERY, QueryDeclined, is_small_result
 from rayraft.machine.timer_calls import FIRE_TIMER_COMMAND, TimerCalls
 from rayraft.machine.upgrades import Upgrades
 from rayraft.machine.user_code import UserCall
@@ -89,6 +91,7 @@ from rayraft.machine.wire.requests import (
     GUARD_RULES,
     KEPT_VALUE_RULES,
     OWNERSHIP_RULES,
+    RECOVERY_RULES,
     REPLY_LIMIT_RULES,
     pack_calls,
     view_calls,
@@ -275,6 +278,7 @@ class ObjectMachine:
             FIRE_TIMER_COMMAND: self.timer_calls.fire,
             FENCED_CALL_METHOD: self._call_fenced,
             KEYED_CALL_METHOD: self.keyed_calls.apply,
+            STREAMED_QUERY: self._run_streamed_query,
             REJECTED_CALL: lambda why: Raised.of(BadCall(why)),
             STALE_BROADCAST_CALL: raise_wrong_shard,
             **shard_commands.bind_shard_commands(self.services, self.rows),
@@ -307,7 +311,7 @@ class ObjectMachine:
         return self.instance.atomically(partial(method, *args, **kwargs))
 
     def apply(self, packet: bytes) -> bytes:
-        """Run a packet of commands and return the encoded results and errors.
+        """Run a packet of commands and return the encoded results and errors, up to a query that is declined.
 
         Raise msgspec.DecodeError if the packet is malformed.
         """
@@ -523,6 +527,8 @@ class ObjectMachine:
                     results.append(keep(result))
             except (RowFault, RollbackFailed):  # the state is unreliable
                 raise
+            except QueryDeclined:
+                break
             except BaseException as error:  # a user's method may raise anything, and the caller receives it
                 is_command = methods is self._commands
                 if is_command and isinstance(error, ClassNotLoadable):  # only this node fails (invariant 2)
@@ -586,6 +592,28 @@ class ObjectMachine:
         if name not in self._queries:
             raise BadCall(self._unknown_method_message(name))
         return self._queries[name](*args, **kwargs)
+
+    def _run_streamed_query(self, name: str = "", /, *args: Any) -> Any:
+        """Run a lookup among the commands, or raise QueryDeclined. Without a ``name``, this is `STREAM_PROBE`."""
+        if APPLY_CONTEXT.rules < RECOVERY_RULES:
+            raise BadCall(self._unknown_method_message(STREAMED_QUERY))
+        is_store = not self.has_user_class and is_key_value(self._object)
+        if not name:
+            return is_store
+        if not is_store or name not in STREAMED_METHODS:
+            raise QueryDeclined
+        self.rows.is_writable = False
+        try:
+            if self.services.shard.owned_slots is not None:
+                self._check_ownership([[name, *args]])
+            result = self._queries[name](*args)
+        except Exception:  # it may concern only this node. The ordinary query reports it, or finds the right shard
+            raise QueryDeclined from None
+        finally:
+            self.rows.is_writable = True
+        if not is_small_result(result):
+            raise QueryDeclined
+        return result
 
     def _call_fenced(self, fence: str, token: int, call: bytes) -> Any:
         """Run a command unless the group has seen a newer fencing token for the lock ``fence``."""

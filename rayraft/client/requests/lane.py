@@ -16,6 +16,7 @@ from rayraft.client.requests.pacing import Pacer
 from rayraft.client.requests.retry import RetryState
 from rayraft.client.results import Packet, Reply
 from rayraft.client.trace import CommandTrace
+from rayraft.machine.streamed_queries import STREAMED_QUERY
 from rayraft.machine.wire.chunks import with_chunked_reply_flags
 from rayraft.machine.wire.requests import MAX_REQUESTS_IN_FLIGHT, encode_queries, pack_calls
 from rayraft.machine.wire.spans import LeaderSteps
@@ -23,6 +24,7 @@ from rayraft.raft.types import NO_NODE, NodeId
 
 ANY_METHOD = ""  # stands for the methods of queries and of blocking commands, which share one estimate of their results
 COMMAND_RESULT_DISCOUNT = 16  # their bytes count this many times less, because commands gain from one shared sync
+STREAMED_RESULT_BYTES = 256  # always expected of a streamed query, which bounds their number and so a reply's size
 # How long a `Coalescer` waits: a base delay, an increment per caller (callers are woken one at a time), and a cap.
 # A call to a node takes a few milliseconds.
 BASE_DELAY_SECONDS, DELAY_PER_CALLER_SECONDS, MAX_DELAY_SECONDS = 0.001, 0.0001, 0.008
@@ -41,6 +43,7 @@ class SentRequest(RetryState):
     first_sent_at: float  # `uptime` when the commands were first sent; the group applied them after that
     last_sent_at: float = 0.0  # `time.monotonic` at the latest attempt
     round_trip_bytes: int = 0  # of its calls and their expected results
+    has_streamed_queries: bool = False
     stale_nodes: frozenset[NodeId] = frozenset()  # nodes whose state may be older than the query allows
     outcome: Reply | BaseException | None = None
     traces: Sequence[CommandTrace] = ()  # one per traced command
@@ -136,6 +139,7 @@ class CallLane:
     3. A packet in ``held_commands`` keeps its place in the lane, so it also holds up the later ones.
     4. The limits on packets and requests count each call with the result that its method is expected to return. A
        node holds all results of a request at once, so a method counts as filling a packet until it has had a reply.
+    5. No request follows one with streamed queries until that has its reply, because the group may apply only a part.
     """
 
     node_errors: NodeErrors
@@ -146,6 +150,7 @@ class CallLane:
     held_queries: list[HeldQueries] = field(default_factory=list)
     may_extend_held_packet: bool = False
     held_commands: dict[Packet, list[Packet]] = field(default_factory=dict)  # and the queries that each waits for
+    split_packets: list[Packet] = field(default_factory=list)  # their callers wait for them, but only parts are sent
     last_request_number: int = 0
     coalescer: Coalescer = field(default_factory=Coalescer)
     pacer: Pacer = field(default_factory=Pacer)
@@ -156,6 +161,7 @@ class CallLane:
 
     def __post_init__(self) -> None:
         self.current_packet = Packet(self.node_errors)
+        self.result_bytes[STREAMED_QUERY] = STREAMED_RESULT_BYTES
         self.from_any_node = self.reads is not None and self.reads.from_any_node
         if self.reads is not None and not self.from_any_node and not self.reads.max_age:
             self.direct_prefix = with_chunked_reply_flags(encode_queries(pack_calls([b""]), self.reads.consistency))
@@ -254,6 +260,8 @@ class CallLane:
         return packets
 
     def _is_window_full(self, config: ClientConfig) -> bool:
+        if any(sent.has_streamed_queries for sent in self.sent_requests.values()):  # invariant 5
+            return True
         results = sum(sent.round_trip_bytes - len(sent.data) for sent in self.sent_requests.values())
         if len(self.sent_requests) >= MAX_REQUESTS_IN_FLIGHT or results * self._discount > config.max_open_bytes:
             return True
@@ -294,6 +302,7 @@ class CallLane:
         for packet in packets:
             for method, count in packet.call_counts.items():
                 counts[method] = counts.get(method, 0) + count
+        counts.pop(STREAMED_QUERY, None)
         for method, count in counts.items():
             self.result_bytes[method] = max(size // (count * self._discount), self.result_bytes.get(method, 0) // 2)
 
@@ -309,6 +318,10 @@ class CallLane:
         return [
             packet for packet in (*self.in_flight(), *self.queued_packets, self.current_packet, *held) if packet.calls
         ]
+
+    def streamed_packets(self) -> list[Packet]:
+        """Return the packets that have streamed queries."""
+        return [packet for packet in self.packets() if STREAMED_QUERY in packet.call_counts]
 
     def requeued_from(self, first: float) -> tuple[dict[int, SentRequest], deque[Packet]]:
         """Return the in-flight requests and queued packets after requeuing the requests from number ``first`` on."""

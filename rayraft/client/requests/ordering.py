@@ -5,6 +5,8 @@ its creator, so `asyncio.gather` and `asyncio.wait_for` keep the order.
 
 Within one client, the tasks of a thread also follow each other (`ThreadCalls`). Between clients they do not, because
 that wait blocks the event loop.
+
+A streamed query (`rayraft.client.requests.streaming`) is not tracked here, because its place in the lane orders it.
 """
 
 from __future__ import annotations
@@ -108,6 +110,18 @@ def track_query(packet: Packet, scope: object) -> None:
         if (earlier := other()) is not None and not earlier.done:
             updated[other] = pending[other]
     _queries.set(updated)
+
+
+def follows_command(scope: object) -> bool:
+    """Return whether the caller's next query is sure to wait for a command. This is cheaper than listing them."""
+    return _has_pending(thread_calls.commands, scope) or _has_pending(tracked_commands(), scope)
+
+
+def _has_pending(commands: dict[ref[Packet], OwnCommands], scope: object) -> bool:
+    for key, own in reversed(commands.copy().items()):
+        if own.scope is scope and (packet := key()) is not None and not packet.done and monotonic() < own.timeout_at:
+            return True
+    return False
 
 
 def earlier_queries(scope: object) -> list[Packet]:

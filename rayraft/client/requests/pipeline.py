@@ -3,6 +3,7 @@
 - A *packet* is a list of encoded calls that complete together, and a *request* carries one or more packets to a node.
 - A *lane* holds the pending calls of one kind: commands, or queries in one read mode. ``reads`` is that mode, and None
   stands for commands. The *window* is how many requests a lane may have in flight before it starts to hold calls back.
+- A *streamed* query travels in the lane of the commands, instead of waiting for their replies.
 - A lane's *coalescer* expects callers that got their replies together to call again, and delays the packet for them.
   It is ``pipelined`` if callers send calls without waiting for each. After a wait in vain, it has a *cooldown*.
 - A lane's *pacer* has a nonzero ``interval`` on a network with delay, and then spaces the requests out in time.
@@ -24,13 +25,14 @@ from rayraft.client.endpoints import Endpoints
 from rayraft.client.hints import is_in_finalizer, reject_in_signal_handler
 from rayraft.client.other_python import OtherPython, other_python
 from rayraft.client.process.owner import CallOwner
-from rayraft.client.reads import LINEARIZABLE, Reads
+from rayraft.client.reads import LINEARIZABLE, LOOKUP_READS, Reads
 from rayraft.client.requests.backlog import Backlog, check_call_size
 from rayraft.client.requests.direct import MAX_DIRECT_BYTES, ONLY_CALL, DirectCall, DirectRoute
 from rayraft.client.requests.lane import ANY_METHOD, MAX_HELD_COMMAND_PACKETS, CallLane, HeldQueries, SentRequest
 from rayraft.client.requests.node_errors import NodeErrors
 from rayraft.client.requests.ordering import (
     QueryOrder,
+    follows_command,
     thread_calls,
     track_command,
     track_query,
@@ -49,6 +51,7 @@ from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.calls import decode_calls, decode_results, unwrap_result, warn_once
 from rayraft.machine.pickling.arguments import PLAIN_TYPES
 from rayraft.machine.pickling.portable import THIS_PYTHON
+from rayraft.machine.streamed_queries import STREAMED_QUERY, can_stream, to_streamed
 from rayraft.machine.wire.requests import NEW_SESSION, encode_lone_request
 from rayraft.raft.types import NO_NODE
 from rayraft.util.per_process import current_process
@@ -156,6 +159,7 @@ class Pipeline(ABC):
             client = self._replacement(timeout_s, owner)
             return client.send(call, timeout_s, reads, owner, method, waits=waits, tracing=tracing)
         size = len(call)
+        is_streamed = False
         config = self.config
         backlog = self.backlog
         if size > config.max_call_bytes or size > MAX_REQUEST_BYTES:
@@ -169,6 +173,11 @@ class Pipeline(ABC):
                 return self._send_from_finalizer(call, timeout_s, reads, waits=waits)
         elif self.other_level is not None:
             self.other_level.wait_for_own_calls(reads, timeout_s)
+        elif reads is LOOKUP_READS and not waits and (thread_calls.commands or tracked_commands()):
+            is_streamed = self._may_stream(call, timeout_s)
+            if is_streamed:
+                call = to_streamed(call)
+                size = len(call)
         with self.lock:
             follows_queries = reads is None and (thread_calls.queries or tracked_queries())
             if follows_queries or (reads is None and self.query_order.rerouted_queries):
@@ -180,7 +189,7 @@ class Pipeline(ABC):
                 backlog.admit(size, timeout_s, owner)
                 if self.thread.started is None:
                     self.thread.start()
-            lane = backlog.commands if reads is None else backlog.queries.get(reads)
+            lane = backlog.commands if reads is None or is_streamed else backlog.queries.get(reads)
             if lane is None:  # the first query in this read mode
                 lane = backlog.lane(reads)
             try:
@@ -195,6 +204,8 @@ class Pipeline(ABC):
                         packet = lane.current_packet
                     if not waits:  # the caller's later queries must see this command
                         track_command(packet, self.query_order.scope, timeout_s)
+                elif is_streamed:
+                    method = STREAMED_QUERY
                 else:
                     method = ANY_METHOD  # a node limits the results of queries itself
                     # A quick check for pending commands: the thread's, or those rerouted from other shards.
@@ -247,6 +258,12 @@ class Pipeline(ABC):
         return result
 
     command = send  # without ``reads``
+
+    def _may_stream(self, call: bytes, timeout_s: float) -> bool:
+        """Return whether to stream a lookup. While commands are failing, a query may still succeed by itself."""
+        if not can_stream(call) or self.node_errors.reasons or not follows_command(self.query_order.scope):
+            return False
+        return self.sender.streaming.is_on(self.send, timeout_s)
 
     def query(self, call: bytes, timeout_s: float, reads: Reads = LINEARIZABLE, *, waits: bool = False) -> Result:
         """Send a query with `send`."""
@@ -305,6 +322,8 @@ class Pipeline(ABC):
         """Block until the caller's next call, in another client, cannot overtake its calls in this one."""
         with self.lock:
             earlier = self.query_order.calls_before(reads)
+            if reads is None:
+                earlier += self.backlog.commands.streamed_packets()
         wait_for_earlier_calls(earlier, timeout_s, self.node_errors)
 
     def _wait_for_fewer_held_commands(self, timeout_s: float) -> None:

@@ -4,25 +4,29 @@ from __future__ import annotations
 
 import random
 import time
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 
 from rayraft.client.config import ClientConfig
 from rayraft.client.endpoints import Endpoints, MeasuredEndpoints
 from rayraft.client.other_python import COMMAND_RESULT, QUERY_RESULT, other_python
+from rayraft.client.reads import LINEARIZABLE
 from rayraft.client.requests.backlog import Backlog
 from rayraft.client.requests.download import FETCH_TIMEOUT_MARGIN_SECONDS, ChunkedReply
-from rayraft.client.requests.lane import CallLane, SentRequest
+from rayraft.client.requests.lane import CallLane, HeldQueries, SentRequest
 from rayraft.client.requests.leader_discovery import LeaderTracker
 from rayraft.client.requests.node_errors import NodeErrors, refusal_error
 from rayraft.client.requests.ordering import QueryOrder
 from rayraft.client.requests.pacing import MEASURE_EVERY_SECONDS, network_delay
 from rayraft.client.requests.session import OPEN_SESSION_REQUEST_NUMBER, ClientSession
+from rayraft.client.requests.streaming import QueryStreaming, unmix
 from rayraft.client.requests.thread import ClientThread
 from rayraft.client.results import Packet, Reply
 from rayraft.client.trace import CommandTrace
 from rayraft.errors import ClientClosed, TooStale
 from rayraft.machine.pickling.portable import THIS_PYTHON, may_depend_on_version
+from rayraft.machine.streamed_queries import STREAMED_QUERY
 from rayraft.machine.wire.chunks import chunk_has_data, with_chunked_reply_flags
 from rayraft.machine.wire.requests import (
     NEW_SESSION,
@@ -76,6 +80,7 @@ class RequestSender:
         self._backlog, self._session, self._query_order, self._thread = backlog, session, query_order, thread
         self._on_wrong_shard, self._on_ray_shutdown = on_wrong_shard, on_ray_shutdown
         self.leader_tracker = LeaderTracker(endpoints, random.Random())
+        self.streaming = QueryStreaming()
         self.halted = False  # another shard owns some of the keys, so nothing new is sent
         self.wake_on_every_reply = False
         self._round_trips = endpoints.round_trips if isinstance(endpoints, MeasuredEndpoints) else dict
@@ -109,8 +114,10 @@ class RequestSender:
         calls: list[bytes] = []
         traced: tuple[CommandTrace, ...] = ()
         size = 0
+        has_queries = False
         for packet in packets:
             calls += packet.seal()
+            has_queries |= STREAMED_QUERY in packet.call_counts
             size += lane.round_trip_bytes(packet, self._config)
             if packet.traces and packet.sent_call_count:
                 traced += packet.traces
@@ -129,7 +136,7 @@ class RequestSender:
         # The request is in flight from this line on. After Ctrl-C, `repair_after_interrupt` derives the remaining
         # state from it.
         lane.sent_requests[number] = sent = SentRequest(
-            number, packets, data, sent_at, round_trip_bytes=size, traces=traced
+            number, packets, data, sent_at, round_trip_bytes=size, has_streamed_queries=has_queries, traces=traced
         )
         lane.last_request_number = number
         for _ in packets:
@@ -212,9 +219,12 @@ class RequestSender:
             reply = Reply(answer[1:] if len(answer) <= LARGE_BYTES else join([memoryview(answer)[1:]]))
             if self._gateway is not None and self._gateway.python != THIS_PYTHON:
                 self._guard_reply(lane, reply)
+            answered = len(reply.results()) if sent.has_streamed_queries else None
             with self._thread.lock:
                 if lane.sent_requests.get(sent.number) is not sent:
                     return
+                if answered is not None and answered < sum(packet.sent_call_count for packet in sent.packets):
+                    self._requeue_unanswered(lane, sent, answered)
                 sent.outcome, sent.call = reply, None
                 self._record_success(lane, sent, answer)
                 has_more = bool(
@@ -237,6 +247,41 @@ class RequestSender:
         except BaseException:  # Ctrl-C in a thread waiting for the reply
             self.repair_after_interrupt(sent)
             raise
+
+    def _requeue_unanswered(self, lane: CallLane, sent: SentRequest, answered: int) -> None:
+        """Keep a request's first ``answered`` calls. A declined query follows, and it and the rest are sent again."""
+        self.streaming.pause()
+        kept: list[Packet] = []
+        later = deque(sent.packets)
+        while answered >= later[0].sent_call_count:
+            answered -= later[0].sent_call_count
+            kept.append(later.popleft())
+        whole = later.popleft()
+        lane.split_packets = [packet for packet in (*lane.split_packets, whole) if not packet.done]
+        runs = unmix(whole, answered)
+        if answered:
+            kept.append(runs.pop(0)[1])
+
+        # The runs alternate, starting with queries. Each waits for the one before it.
+        queries = [packet for _, packet in runs[::2]]
+        commands = [packet for _, packet in runs[1::2]]
+        queued = deque([*commands, *later, *lane.queued_packets])
+        held_queries = [HeldQueries(packet, commands[:number][-1:]) for number, packet in enumerate(queries)]
+        held_commands = lane.held_commands.copy()
+        for query, command in zip(queries, [*queued, lane.current_packet], strict=False):
+            held_commands[command] = [query, *held_commands.get(command, ())]
+        query_lane = self._backlog.lane(LINEARIZABLE)
+        held_queries += query_lane.held_queries
+        # One statement, so that Ctrl-C arrives either before or after it.
+        sent.packets, lane.queued_packets, lane.held_commands, query_lane.held_queries = (
+            kept,
+            queued,
+            held_commands,
+            held_queries,
+        )
+        sent.traces = tuple(each for each in sent.traces if not any(each in packet.traces for packet in later))
+        self._backlog.recount()
+        self._thread.wake()
 
     def _record_success(self, lane: CallLane, sent: SentRequest, answer: bytes) -> None:
         """Record that a request succeeded."""

@@ -19,6 +19,7 @@ from rayraft.machine.code.classes import pack_class
 from rayraft.machine.objects import UPGRADE_COMMAND
 from rayraft.machine.sharding.routes import slot_for_key
 from rayraft.machine.sharding.routing_table import Table
+from rayraft.machine.streamed_queries import to_streamed
 from rayraft.machine.wire.archived_calls import ArchivedCall, envelop
 from rayraft.machine.wire.requests import (
     NEW_SESSION,
@@ -259,11 +260,27 @@ class Client(SessionClient[bool]):
 
     def send_command(self) -> None:
         """Send one request that contains either one or three random commands."""
-        if calls := self._routed([self._draw_command() for _ in range(self._rng.choice((1, 1, 3)))]):
+        calls = [self._draw_command() for _ in range(self._rng.choice((1, 1, 3)))]
+        if self.world.plan.has(Feature.STREAMED_QUERIES):
+            calls = [call for command in calls for call in self._with_reads(command)]
+        if calls := self._routed(calls):
             self.send_calls(calls)
+
+    def _with_reads(self, command: Call) -> list[Call]:
+        """Return the command, and perhaps reads of its key before and after it."""
+        if command.key.startswith(POISON):
+            return [command]
+        self.world.trace.coverage.on_use(Feature.STREAMED_QUERIES)
+        read = Call(Kind.READ, command.key)
+        return self._rng.choice(([command], [read, command], [command, read], [read, command, read]))
 
     def send_calls(self, calls: list[Call]) -> None:
         encoded = [*map(self._encode, calls)]
+        plan = self.world.plan
+        if plan.has(Feature.STREAMED_QUERIES) and not plan.poison_share and self._rng.random() < 0.1:
+            position = self._rng.randint(1, len(calls))  # the group declines this query, and runs nothing after it
+            encoded.insert(position, to_streamed(encode_call("scan", ("",), {})))
+            calls = calls[:position]
         if self.world.cluster_id:  # the group can be restored, which must not repeat a token
             encoded.append(encode_call("draw_token", (calls[0].key,), {}))
         self._submit(encoded, True, calls)
@@ -287,7 +304,7 @@ class Client(SessionClient[bool]):
     def _encode(self, call: Call) -> bytes:
         if call.kind is Kind.WRITE and self.world.plan.missing_module_share:
             call = call._replace(input=NeedsModule(self._rng.choice(MODULES), call.input))
-        return call.encode()
+        return to_streamed(call.encode()) if call.kind is Kind.READ else call.encode()
 
     def _begin_read(self) -> None:
         call, how = self.history.draw_read(self._rng), self._rng.choice(self.world.plan.consistencies)

@@ -40,6 +40,7 @@ PROBABILITIES = {
     Feature.BANDWIDTH: 0.25,
     Feature.REPLAY_CHECK: 0.25,
     Feature.PLANNED_SNAPSHOTS: 0.25,
+    Feature.STREAMED_QUERIES: 0.25,
 }
 # A Coordinator is one group in memory with timers of its own, and timers of a user's class do not move between shards.
 UNSUPPORTED_PAIRS = [
@@ -49,6 +50,7 @@ UNSUPPORTED_PAIRS = [
     (Feature.COORDINATION, Feature.TIMERS),
     (Feature.COORDINATION, Feature.GUARDS),
     (Feature.COORDINATION, Feature.KEYS),
+    (Feature.COORDINATION, Feature.STREAMED_QUERIES),
     (Feature.COORDINATION, Feature.REPLAY_CHECK),  # it uses no packages
 ]
 SUPPORTED_PAIRS: set[FeaturePair] = {*map(frozenset, combinations(Feature, 2))} - {*map(frozenset, UNSUPPORTED_PAIRS)}

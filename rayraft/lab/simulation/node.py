@@ -222,7 +222,9 @@ class Node:
         self.effects.iteration_seconds = 0.0
         snapshotter = DelayedSnapshotter(self.snapshots, world.plan.snapshot_delay, world.scheduler)
         self.machine = CheckedMachine(self, self.installation.on_start())
-        if world.plan.has(Feature.KEYS):  # `rayraft.start` records the rules in the initial state of a user's class
+        if (
+            world.plan.starts_with_latest_rules
+        ):  # `rayraft.start` records the rules in the initial state of a user's class
             self.machine.sessions.rules = LATEST_RULES
         try:
             self._open_disk()
@@ -244,7 +246,7 @@ class Node:
             replica.set_group_commit(world.plan.has(Feature.GROUP_COMMIT))
             if world.plan.has(Feature.FRAGMENTS):
                 self._split_tiny_requests(replica)
-            if self.world.plan.has(Feature.KEYS):
+            if world.plan.starts_with_latest_rules:
                 replica.raft.rules = LATEST_RULES
             if self.guarded is not None:
                 self.guarded.open(replica.raft, partial(self._receive, replica))

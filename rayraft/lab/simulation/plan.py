@@ -43,6 +43,7 @@ class Feature(enum.Enum):
     BANDWIDTH = "bandwidth"  # a link carries few bytes per second, so messages queue up
     REPLAY_CHECK = "replay-check"  # nodes restart with other package versions
     PLANNED_SNAPSHOTS = "planned-snapshots"  # when the object is idle, and before a stop
+    STREAMED_QUERIES = "streamed-queries"  # clients send reads among their commands
 
 
 class Poison(enum.Enum):
@@ -217,6 +218,10 @@ class Plan:
     def operators(self) -> int:
         """The number of concurrent operators of each kind."""
         return 1 + self.has(Feature.TWO_OPERATORS)
+
+    @property
+    def starts_with_latest_rules(self) -> bool:
+        return self.has(Feature.KEYS) or self.has(Feature.STREAMED_QUERIES)
 
     @property
     def records_outcomes(self) -> bool:

@@ -58,7 +58,10 @@ class CallByCallMachine:
                 continue
             self._before_call(request, number)
             encoded, tracebacks = self._machine.run_commands(pack_calls([call]))
-            results += decode_results(encoded)
+            decoded = decode_results(encoded)
+            if not decoded:  # a streamed query was declined, which ends the packet
+                break
+            results += decoded
             if tracebacks:
                 self.tracebacks[number] = tracebacks[0]
         return encode_results(results)

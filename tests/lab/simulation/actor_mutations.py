@@ -1,4 +1,4 @@
-"""Planted bugs in waiting methods and idempotency keys."""
+"""Planted bugs in waiting methods, idempotency keys and streamed queries."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from rayraft.lab.simulation import Feature
 from rayraft.machine.api.services import Services
 from rayraft.machine.guarded_calls import GuardedCalls
 from rayraft.machine.idempotency import IdempotencyKeys
+from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.wire.wait_polls import Roster
 from tests.lab.simulation.support import Patch, detected, edit_method, runs_with
 
@@ -34,3 +35,18 @@ def a_snapshot_omits_the_idempotency_keys(patch: Patch) -> None:
 def idempotency_keys_stay_behind_in_a_move(patch: Patch) -> None:
     """The row's new shard applies a repeated command again."""
     patch.setattr(IdempotencyKeys, "merge", lambda self, exported, now: None)
+
+
+@detected(runs_with(Feature.STREAMED_QUERIES), "exactly once")
+def commands_overtake_a_declined_query(patch: Patch) -> None:
+    """The client sends them again, and its query sees them."""
+    edit_method(patch, ObjectMachine, "_run", "break", "continue")
+
+
+@detected(runs_with(Feature.STREAMED_QUERIES), "exactly once")
+def streamed_queries_run_after_the_commands(patch: Patch) -> None:
+    """A query sees its caller's later commands."""
+    in_order = "self.decode_packet_calls(packet, is_applied=True)"
+    edit_method(
+        patch, ObjectMachine, "apply", in_order, f"sorted({in_order}, key=lambda call: call[0] == STREAMED_QUERY)"
+    )

@@ -15,7 +15,16 @@ from rayraft.replica.faults.disk_guard import DiskGuard
 from tests.lab.simulation import wrong_disks
 from tests.lab.simulation.support import Patch, Plant, edit_method
 
-_LEFT_OUT = ("guards", "keys", "fragments", "group-commit", "bandwidth", "replay-check", "planned-snapshots")
+_LEFT_OUT = (
+    "guards",
+    "keys",
+    "fragments",
+    "group-commit",
+    "bandwidth",
+    "replay-check",
+    "planned-snapshots",
+    "streamed-queries",
+)
 PINNED_INGREDIENTS = tuple(name for name in INGREDIENTS if name not in _LEFT_OUT)
 INLINE_SYNCS = tuple(name for name in PINNED_INGREDIENTS if name != "background-sync")
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from itertools import takewhile
 from typing import Any
 
 from msgspec.structs import replace
@@ -20,6 +21,7 @@ from rayraft.machine.archive_state import ArchiveState, Attach, decode_control
 from rayraft.machine.calls import KEYED_CALL_METHOD, REJECTED_CALL, Raised, decode_call, decode_results
 from rayraft.machine.objects import UPGRADE_COMMAND
 from rayraft.machine.sharding.shard import Elsewhere
+from rayraft.machine.streamed_queries import STREAMED_QUERY
 from rayraft.machine.wire.requests import (
     ARCHIVE_SESSION,
     CLOSE_SESSION,
@@ -39,6 +41,7 @@ from rayraft.raft.types import Entry, EntryKind
 HOUR_MS = 3_600_000  # ms
 SKIPPED_COMMAND_RESULT = "skipped by an operator"
 REFUSED_UPGRADE_RESULT = "upgrade refused"
+_DECLINED = object()  # in place of the result of a streamed query
 
 
 @dataclass(slots=True)
@@ -61,6 +64,7 @@ class ReferenceModel:
     5. Each timer fires once, and not before it is due. ``pending_timers`` holds the calls that have not run yet.
     6. A fenced group runs none of the object's commands.
     7. A command with a known idempotency key changes nothing, and has the first result.
+    8. A streamed query sees exactly the calls before it. If it is declined, no later call of its request runs.
     """
 
     def __init__(self, plan: Plan) -> None:
@@ -154,9 +158,10 @@ class ReferenceModel:
         session.last_confirmed_sequence = max(session.last_confirmed_sequence, answered)
         self.first_reply[key] = answer
         calls = request_commands(request)
-        expected = [
+        lazy_results = (
             SKIPPED_COMMAND_RESULT if number in skipped else self._apply_call(data) for number, data in enumerate(calls)
-        ]
+        )
+        expected = [*takewhile(lambda result: result is not _DECLINED, lazy_results)]
         if status is not Status.OK:
             return f"got {status.name} {body!r}; expected {expected}"
         results = [comparable_result(result) for result in decode_results(body)]
@@ -199,6 +204,8 @@ class ReferenceModel:
         if method == UPGRADE_COMMAND:
             self.version += (is_current := args[0] == self.version)
             return self.version if is_current else REFUSED_UPGRADE_RESULT
+        if method == STREAMED_QUERY:
+            return self._data.get(args[1]) if args[0] == "get" and not self.archive.fenced else _DECLINED
         if self.archive.fenced or method == "draw_token":
             return self.archive.fenced or None
         if method == KEYED_CALL_METHOD:
@@ -290,8 +297,8 @@ class ShadowMachineModel(ReferenceModel):
         return ""
 
     def _apply_call(self, data: bytes) -> Any:
-        [result] = decode_results(self._run([data]))
-        return comparable_result(result)
+        results = decode_results(self._run([data]))
+        return comparable_result(results[0]) if results else _DECLINED
 
     def _run(self, calls: list[bytes]) -> bytes:
         self._cached_data = None
