@@ -178,5 +178,5 @@ def test_object_that_is_shared_after_the_reshard_began_is_not_split() -> None:
 def test_rows_that_nothing_else_reaches_need_no_search_of_the_whole_object() -> None:
     bank = Bank()
     bank.rows = {(key, 1): {"account": Account([]), "plan": IMMUTABLE["frozen dataclass"]} for key in KEYS}
-    search = SharingSearch(bank, range(HASH_SLOT_COUNT), dict)
+    search = SharingSearch(bank, {*range(HASH_SLOT_COUNT)}, dict)
     assert (search.obstacle({"rows": [*bank.rows][:3]}), search.is_complete) == ("", False)

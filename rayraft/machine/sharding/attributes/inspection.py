@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Container, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Set
 from contextlib import contextmanager
 from typing import Any, Final
 
@@ -43,7 +43,7 @@ class ShardInspector:
             obstacle = search.obstacle(keys)
         return obstacle, 0 if search.is_complete else following
 
-    def inspect_departure(self, slots: Container[int], keys: Mapping[str, Collection[Any]]) -> Inspection:
+    def inspect_departure(self, slots: Set[int], keys: Mapping[str, Collection[Any]]) -> Inspection:
         begun = time.thread_time()
         with naming_errors(self._instance, "read"):
             changes = self.changes()

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import reprlib
-from collections.abc import Callable, Collection, Container, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Set
 from contextlib import contextmanager
 from functools import partial
 from itertools import compress, islice
@@ -114,7 +114,7 @@ class Inspection(NamedTuple):
 
 
 class Inspector(Protocol):
-    def inspect_departure(self, slots: Container[int], keys: Mapping[str, Collection[Any]]) -> Inspection:
+    def inspect_departure(self, slots: Set[int], keys: Mapping[str, Collection[Any]]) -> Inspection:
         """Raise BadCall if these rows in memory share a mutable object with another slot, or with an attribute."""
 
 
@@ -378,7 +378,7 @@ class Mover:
     def _inspect(self, view: SlotView) -> Inspection:
         """Commands may have changed an attribute or shared an object since the reshard began."""
         keys = {name: index.keys(container, view.slots) for name, (container, index) in view.in_memory.items()}
-        return self._inspector.inspect_departure(view.slots, keys)
+        return self._inspector.inspect_departure(set(view.slots), keys)
 
     def decide(self, number: int, receipt: list[int] | None, reason: str, count: int) -> MoveStatus:
         """Let go of the rows if the target's ``receipt`` matches them, and delete up to ``count``. Otherwise abort."""

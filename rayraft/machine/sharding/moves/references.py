@@ -9,7 +9,6 @@ from collections.abc import Collection, Container, Iterator
 from datetime import tzinfo
 from enum import Enum, auto
 from functools import partial
-from itertools import compress
 from operator import attrgetter, itemgetter, methodcaller
 from types import (
     BuiltinFunctionType,
@@ -41,7 +40,7 @@ class Nature(Enum):
 
 
 class Walker:
-    """Most steps run in C on a whole level of objects, because a state may have millions."""
+    """Most steps run on a whole level of objects, because a state may have millions."""
 
     def __init__(self, owner: Any) -> None:
         """References to ``owner`` are not followed, because a move redirects them to the other shard's object."""
@@ -72,10 +71,8 @@ class Walker:
         return found, references
 
     def _without_constants(self, values: list[Any]) -> list[Any]:
-        kind_ids = [*map(id, map(type, values))]
-        examples = dict(zip(kind_ids, values, strict=True))
-        wanted = {key for key, each in examples.items() if self._nature(type(each)) is not Nature.CONSTANT}
-        return [*compress(values, map(wanted.__contains__, kind_ids))] if wanted else []
+        known, constant = self._natures.get, Nature.CONSTANT
+        return [each for each in values if (known(id(type(each))) or self._nature(type(each))) is not constant]
 
     def first_mutable(self, values: list[Any]) -> Any:
         """Return one of ``values`` or a part of one that can change, or None. No immutable object is entered twice."""

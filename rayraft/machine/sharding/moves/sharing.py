@@ -8,7 +8,7 @@ from __future__ import annotations
 import reprlib
 import sys
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Container, Iterable, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Mapping, Set
 from itertools import compress, islice
 from operator import ne
 from typing import Any, Final, TypeAlias
@@ -27,7 +27,7 @@ def rows_in_memory(obj: Any) -> dict[str, Any]:
     return {name: rows for name, rows in containers_of(obj).items() if not isinstance(rows, DiskDict)}
 
 
-def keys_from(obj: Any, position: int, moving: Container[int]) -> tuple[Keys, int]:
+def keys_from(obj: Any, position: int, moving: Set[int]) -> tuple[Keys, int]:
     """Return the next keys of ``moving`` slots in each container, and the position after them, or 0 at the end."""
     containers, end = rows_in_memory(obj), position + ROWS_PER_SEARCH
     keys = {
@@ -40,7 +40,7 @@ def keys_from(obj: Any, position: int, moving: Container[int]) -> tuple[Keys, in
 class SharingSearch:
     """Searches one object once. If reference counts show that nothing else reaches some rows, only those are read."""
 
-    def __init__(self, obj: Any, moving: Container[int], attributes: Callable[[], Mapping[str, Any]]) -> None:
+    def __init__(self, obj: Any, moving: Set[int], attributes: Callable[[], Mapping[str, Any]]) -> None:
         """``moving`` holds slots. ``attributes`` returns the rest of the state."""
         self._object, self._moving, self._attributes = obj, moving, attributes
         self._rows = rows_in_memory(obj)
