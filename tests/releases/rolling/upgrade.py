@@ -11,6 +11,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
@@ -207,6 +208,13 @@ def in_this_version(function):
     subprocess.run([sys.executable, __file__, function.__name__], stdout=sys.stderr, check=True)
 
 
+def wait_for_imports():
+    """An actor that is still importing rayraft when the link changes would get modules of both versions."""
+    for actor in ray.util.list_named_actors(all_namespaces=True):
+        with suppress(ValueError, ray.exceptions.RayActorError):  # an idle worker may exit meanwhile
+            ray.get(ray.get_actor(**actor).__ray_ready__.remote(), timeout=TIMEOUT)
+
+
 def upgrade(installed, newer, data):
     def repeat(action, interval):
         count = 0
@@ -223,6 +231,7 @@ def upgrade(installed, newer, data):
     loads = [WeightsLoad(data), store, WorkflowLoad(data, store.handle)]
     for load in loads:
         load.settle()
+    wait_for_imports()
     installed.unlink()
     installed.symlink_to(newer)
     stop = threading.Event()
