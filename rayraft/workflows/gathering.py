@@ -10,7 +10,6 @@ from contextlib import suppress
 from itertools import islice
 from math import inf
 from numbers import Integral
-from operator import methodcaller
 from typing import Any, TypeVar, overload
 
 from rayraft.client.process.interrupts import wait_for
@@ -72,17 +71,23 @@ def _wait_interruptibly(wait: Callable[..., Value], given: list[Any], *args: Any
 def _get_all(given: list[Any], limit: float | None) -> list[Any]:
     deadline = None if limit is None else time.monotonic() + limit
     reference_types = {type(each) for each in _one_per_type(given) if _is_reference(each)}
-    own = [at for at, each in enumerate(given) if type(each) not in reference_types]
-    futures = _start([given[at] for at in own])
-    pending = set() if limit is None else {*own} - {own[at] for at in _ready_positions(futures, len(futures), limit)}
-    remaining = iter(futures)
+    futures = [each for each in given if type(each) not in reference_types]
+    _start(futures)
+    pending: set[int] = set()
+    if limit is not None:
+        own = [at for at, each in enumerate(given) if type(each) not in reference_types]
+        pending = {*own} - {own[at] for at in _ready_positions(futures, len(futures), limit)}
     has_primitives = StartedCall in map(type, futures)
-    wait = _unread_value if has_primitives else methodcaller("result")
     try:
-        values = [
-            _fetch(each, deadline) if type(each) in reference_types else wait(next(remaining))
-            for each in given[: min(pending, default=None)]  # a timeout must not hide an error
-        ]
+        values = []
+        for each in given[: min(pending, default=None)]:  # a timeout must not hide an error
+            if type(each) in reference_types:
+                values.append(_fetch(each, deadline))
+            elif type(each) is StartedCall:
+                each._block()  # its value stays unread, so that it can go back if another call fails
+                values.append(each)
+            else:
+                values.append(each.result())
     except Exception:
         for each in futures:  # the first error stands for the others
             if isinstance(each, StepResult | CallInRun):
@@ -93,14 +98,6 @@ def _get_all(given: list[Any], limit: float | None) -> list[Any]:
     if limit is not None and pending:
         raise _timeout_error(len(pending), limit)
     return [each.result() if type(each) is StartedCall else each for each in values] if has_primitives else values
-
-
-def _unread_value(future: Any) -> Any:
-    """Wait for a value. That of a primitive stays unread, so that it can go back if another call fails."""
-    if type(future) is not StartedCall:
-        return future.result()
-    future._block()
-    return future
 
 
 @normalize_arguments
@@ -129,7 +126,8 @@ def wait_ready(
         raise BadConfiguration("rayraft.wait_ready takes each result only once: remove the duplicates")
     if not (isinstance(num_returns, Integral) and 1 <= num_returns <= len(given)):
         raise BadConfiguration(f"num_returns must be an integer from 1 to {len(given)}, not {num_returns!r}")
-    ready = {*_wait_interruptibly(_ready_positions, _start(given), num_returns, limit)}
+    _start(given)
+    ready = {*_wait_interruptibly(_ready_positions, given, num_returns, limit)}
     return [each for at, each in enumerate(given) if at in ready], [
         each for at, each in enumerate(given) if at not in ready
     ]
@@ -174,12 +172,11 @@ def _one_per_type(items: list[Any]) -> Iterable[Any]:
     return dict(zip(map(type, items), items, strict=True)).values()
 
 
-def _start(results: list[Any]) -> list[Any]:
-    waiting_types = {type(each) for each in _one_per_type(results) if isinstance(each, CallInRun)}
-    for each in results:
-        if type(each) in waiting_types:
-            each.start_waiting()
-    return results
+def _start(results: list[Any]) -> None:
+    if any(isinstance(each, CallInRun) for each in _one_per_type(results)):
+        for each in results:
+            if isinstance(each, CallInRun):
+                each.start_waiting()
 
 
 def _parts_of(future: Any) -> Iterable[Result]:

@@ -66,7 +66,8 @@ tracked_queries = _queries.get
 def track_command(packet: Packet, scope: object, timeout_s: float) -> None:
     """Record that the caller has added a command to ``packet`` and does not wait for it."""
     pending, key, timeout_at = tracked_commands(), ref(packet), monotonic() + timeout_s
-    if key not in pending:
+    own = pending.get(key)
+    if own is None:
         own = _track_in_thread(key, scope, timeout_at)
         if _is_cleanup_due(len(pending)):
             updated = {key: own}
@@ -78,7 +79,7 @@ def track_command(packet: Packet, scope: object, timeout_s: float) -> None:
             pending[key] = own
         if unawaited.is_recording:
             unawaited.record_unawaited(packet)
-    elif timeout_at > (own := pending[key]).timeout_at:
+    elif timeout_at > own.timeout_at:
         own.timeout_at = timeout_at
 
 
