@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from pathlib import Path
-from textwrap import fill
+from textwrap import TextWrapper
 from typing import Any
 
 from rayraft.cli import COMMANDS_BY_PANEL, all_commands
@@ -35,6 +35,7 @@ Values that JSON lacks are converted:
 COMMON_OPTIONS = ("--address", "--json", "--token-file", "--ca-file")  # with the meaning that they have for `get`
 PANELS = {panel: commands for panel, commands in COMMANDS_BY_PANEL.items() if panel != HELP_PANEL_TESTING}
 TABLE_HEAD = "| Parameter | Default | Description |\n| --- | --- | --- |"
+_fill = TextWrapper(120, break_on_hyphens=False).fill  # a command or an option must stay in one piece
 
 
 def page() -> str:
@@ -118,10 +119,7 @@ def _cell(text: str | None) -> str:
 def _prose(text: str) -> str:
     """Wrap the paragraphs of a help text, except those that a leading backspace marks as preformatted."""
     parts = [part.strip("\n ") for part in re.split(r"\n\s*\n", text.strip("\n "))]
-    return (
-        "\n\n".join(f"```text\n{part[1:].strip()}\n```" if part[0] == "\b" else fill(part, 120) for part in parts)
-        + "\n"
-    )
+    return "\n\n".join(f"```text\n{part[1:].strip()}\n```" if part[0] == "\b" else _fill(part) for part in parts) + "\n"
 
 
 if __name__ == "__main__":
