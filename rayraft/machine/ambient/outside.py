@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 import sys
 import threading
-import zoneinfo
 from pathlib import Path
 from typing import Any
 from weakref import WeakSet
@@ -31,11 +30,14 @@ _EVENTS = frozenset(
         *("subprocess.Popen", "os.fork", "os.forkpty", "os.kill", "os.posix_spawn", "os.system"),
     }
 )
-_CONSTANT_PATHS = (os.devnull, LOCAL_ZONE_FILE, "/etc/timezone", str(ZONE_DIRECTORY), *zoneinfo.TZPATH)
+_constant_paths = [os.devnull, LOCAL_ZONE_FILE, "/etc/timezone", str(ZONE_DIRECTORY)]
 _helpers = WeakSet[threading.Thread]()  # the threads that commands have started, which a pool keeps for later ones
 
 
 def watch_outside() -> None:
+    import zoneinfo  # it loads Python's build configuration, which a client does not need
+
+    _constant_paths.extend(zoneinfo.TZPATH)
     sys.addaudithook(_on_event)
 
 
@@ -65,4 +67,4 @@ def _is_repeatable(event: str, args: tuple[Any, ...]) -> bool:
     if event not in _READING_EVENTS:
         return False
     path = os.path.abspath(name)
-    return is_installed_file(path) or any(Path(path).is_relative_to(each) for each in _CONSTANT_PATHS)
+    return is_installed_file(path) or any(Path(path).is_relative_to(each) for each in _constant_paths)
