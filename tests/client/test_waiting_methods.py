@@ -182,6 +182,7 @@ def test_a_closed_handle_takes_nothing(box, buffer, is_passed):
 def test_a_cancelled_coroutine_takes_nothing(buffer):
     async def main():
         first, second = (asyncio.ensure_future(buffer.take.remote()) for _ in range(2))
+        await asyncio.sleep(0)  # starts the tasks; `to_thread` does not yield if its thread has already finished
         await asyncio.to_thread(until_waiting, buffer, 2)
         first.cancel()
         await asyncio.wait([first])
