@@ -20,7 +20,9 @@ Link: TypeAlias = tuple[NodeId, NodeId]
 MAX_MESSAGE_DELAY_SECONDS = 8.0
 MESSAGE_DELAY_SAMPLE_COUNT = 512  # the number of delays drawn per run; each message picks one
 MAX_QUEUE_SECONDS = 2.0  # a link with limited bandwidth drops a message that would wait longer
-HEALED_BYTES_PER_SECOND = 100_000  # enough for the load of any run
+# A simulated message arrives whole, whereas a real link counts arriving bytes as heartbeats. So the largest entry, an
+# upgrade of the `Coordinator` with 70 KB, must cross a healed link well within an election timeout.
+HEALED_BYTES_PER_SECOND = 1_000_000
 
 
 class Scheduler:
