@@ -12,6 +12,7 @@ import site
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -34,8 +35,10 @@ pytest_plugins = [
     "tests.soak",
     "tests.stalls",
     "tests.leaks",
-    "tests.node_failures",
+    "tests.without_ray",
 ]
+if find_spec("ray") is not None:
+    pytest_plugins.append("tests.node_failures")
 
 # Each node is a process of its own, and starts half a second sooner with bytecode that is stored.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import inspect
 import os
 import pickle
 import random
@@ -13,6 +14,7 @@ import pytest
 
 import rayraft
 from rayraft.machine.pickling.external_objects import Foreign
+from rayraft.testing.sandbox import DEPLOYMENT_OPTIONS, Sandbox
 from tests.soak import Seeds
 from tests.support import ASSERT_NO_RAY, run
 
@@ -79,9 +81,56 @@ def test_rayraft_loads_eagerly_if_ray_is_already_imported() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("module", ["rayraft.ray.process.hosting.preload", "rayraft.testing"])
-def test_importing_the_node_preload_or_testing_module_loads_the_whole_public_api_eagerly(module: str) -> None:
-    run(f"import {module}", "assert {*rayraft.__all__} <= vars(rayraft).keys()")
+def test_importing_the_node_preload_loads_the_whole_public_api_eagerly() -> None:
+    run("import rayraft.ray.process.hosting.preload", "assert {*rayraft.__all__} <= vars(rayraft).keys()")
+
+
+SANDBOX_PROGRAM = """
+    import rayraft, rayraft.testing.plugin, tests.conftest
+    class Counter:
+        def __init__(self, start):
+            self.rows = rayraft.DiskDict()
+            self.rows["count"] = start
+        @rayraft.command
+        def add(self):
+            self.rows["count"] += 1
+            return self.rows["count"]
+        @rayraft.command
+        def submit(self):
+            sys.modules["ray"].remote(lambda: None).remote()
+    sandbox = rayraft.testing.Sandbox()
+    counter = sandbox.start(Counter, args=[1], nodes=3)
+    assert counter.add() == 2
+    sandbox.restart()
+    assert counter.add() == 3
+    """
+
+
+@pytest.mark.long
+def test_the_sandbox_imports_neither_ray_nor_rocksdb() -> None:
+    workflow = """
+        coordinator = sandbox.start(rayraft.Coordinator)
+        assert rayraft.Flow(coordinator, "run", lambda: rayraft.step(len).remote("abc").result()).result() == 3
+        sandbox.close()
+        """
+    run(SANDBOX_PROGRAM, workflow, ASSERT_NO_RAY)
+
+
+@pytest.mark.long
+def test_the_sandbox_refuses_ray_work_even_if_ray_is_imported_after_the_start() -> None:
+    submit = """
+        import pytest, ray
+        ray.remote_function.RemoteFunction._remote = lambda *args, **kwargs: None
+        with pytest.raises(rayraft.BadCall, match="cannot submit Ray work"):
+            counter.submit()
+        """
+    run(SANDBOX_PROGRAM, submit)
+
+
+def test_the_sandbox_accepts_the_parameters_of_start() -> None:
+    parameters = {*inspect.signature(rayraft.start).parameters} - {"shards"}
+    own = {*inspect.signature(Sandbox.start).parameters}
+    assert parameters - own == DEPLOYMENT_OPTIONS
 
 
 @pytest.mark.long

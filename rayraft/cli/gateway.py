@@ -95,7 +95,7 @@ def _configure(
 ) -> GatewayConfig:
     from rayraft.gateway.certificates import ServerCertificate, create_private_file, self_signed_certificate
     from rayraft.gateway.server import GatewayConfig
-    from rayraft.ray.discovery.names import check_group_name
+    from rayraft.sharding.layout import check_group_name
 
     names = None if groups is None else frozenset(name.strip() for listed in groups for name in listed.split(","))
     for name in names or ():

@@ -1,19 +1,26 @@
-"""The ``args`` and ``kwargs`` of `start`: Ray's objects in them, and the error if they have changed."""
+"""The ``args`` and ``kwargs`` of `start`: Ray's objects in them, their pickle, and the error if they have changed.
+
+The sandbox uses this module too, so it must not import Ray.
+"""
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-import ray
-
 from rayraft.errors import BadConfiguration
+from rayraft.machine.pickling.by_value import pickle_with_visitor
+from rayraft.machine.pickling.unpicklable import is_picklable, unpicklable_member
 
 
 def resolve_references(
     args: Sequence[Any], kwargs: Mapping[str, Any] | None, timeout_s: float | None = None
 ) -> tuple[Sequence[Any], Mapping[str, Any]]:
     """Replace each top-level `ObjectRef` with its value, as Ray does. Raises BadConfiguration."""
+    ray = sys.modules.get("ray")
+    if ray is None:  # then no reference exists
+        return args, kwargs or {}
 
     def resolve(place: str, value: Any) -> Any:
         try:
@@ -29,6 +36,26 @@ def resolve_references(
     if isinstance(kwargs, Mapping):
         kwargs = {name: resolve(f"kwargs[{name!r}]", value) for name, value in kwargs.items()}
     return args, kwargs or {}
+
+
+def pickle_initial_class(cls: type, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
+    """Return the pickled (class, args, kwargs) for the nodes. Raises BadConfiguration."""
+    if not isinstance(args, Sequence) or isinstance(args, (str, bytes)) or not isinstance(kwargs, Mapping):
+        raise BadConfiguration(
+            f"args must be a list or tuple and kwargs a dictionary, not {args!r} and {kwargs!r}: for a single "
+            "argument, use args=(value,)"
+        )
+    try:
+        data = pickle_with_visitor((cls, tuple(args), dict(kwargs)))
+    except Exception as error:
+        parts = {"args": args, "kwargs": kwargs}
+        at_fault = (name for name in parts if not is_picklable(parts[name]))
+        what = next(at_fault, "") or unpicklable_member(cls) or f"{cls.__name__} or something it references"
+        raise BadConfiguration(
+            f"{what} cannot be pickled, so it cannot be sent to the nodes ({error}): create unpicklable objects in "
+            "__init__, which runs on the nodes"
+        ) from error
+    return data
 
 
 def changed_arguments_error(name: str, changed: Sequence[str]) -> BadConfiguration:

@@ -32,7 +32,6 @@ from rayraft.ray.discovery.binding import Binding, running_name
 from rayraft.ray.discovery.names import (
     NAMESPACE,
     actor_names,
-    check_group_name,
     find_nodes,
     find_supervisor,
     list_groups,
@@ -46,6 +45,7 @@ from rayraft.ray.sharding.cluster import ShardedCluster
 from rayraft.ray.spec import explain_no_reply
 from rayraft.ray.workflows import workers
 from rayraft.ray.workflows.actors import was_restarted
+from rayraft.sharding.layout import check_group_name
 
 log = logging.getLogger("rayraft")
 LOOKUP_TIMEOUT_SECONDS = 20.0

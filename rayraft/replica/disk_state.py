@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from rayraft.machine.disk.rows import MAX_BUFFER_BYTES, RowStore
 from rayraft.raft.types import SnapshotMeta
 from rayraft.replica.memory.pausing import ApplyPause, StateReaderThread
 from rayraft.storage.snapshot.file_store import FileSnapshotStore
-from rayraft.storage.state.state_db import StateDatabase
+
+if TYPE_CHECKING:  # the sandbox runs a replica without RocksDB
+    from rayraft.storage.state.state_db import StateDatabase
 
 MAX_PAUSE_SECONDS = 0.5  # then the node checks again, so that whatever waits for the pause does not wait long
 

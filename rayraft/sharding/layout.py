@@ -2,13 +2,26 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from functools import lru_cache
 
+from rayraft.errors import BadConfiguration
 from rayraft.machine.sharding.routing_table import decode_table
 from rayraft.machine.sharding.shard import Shard
 
 SHARD_DIRECTORY_PREFIX = "shard-"  # followed by the shard number, below an object's data_dir and archive URL
+_GROUP_NAME_PATTERN = re.compile(r"[A-Za-z0-9_.-]{1,100}")
+
+
+def check_group_name(name: str, *, of_shard: bool = False) -> None:
+    """Raise BadConfiguration unless ``name`` is a valid group name.
+
+    With ``of_shard``, also accept a shard name: the object's name, ``#`` and a number.
+    """
+    whole = name.partition("#")[0] if isinstance(name, str) and of_shard else name
+    if not isinstance(whole, str) or not _GROUP_NAME_PATTERN.fullmatch(whole):
+        raise BadConfiguration(f"a group name must be 1 to 100 letters, digits, '_', '.' or '-', not {name!r}")
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,7 +3,7 @@
 Start with `sandbox.py`. `node.py` runs the replica, and `plugin.py` provides the pytest fixture.
 """
 
-from rayraft.util.lazy import load_everything
+from rayraft.util.lazy import load_available
 from rayraft.util.portability import reject_on_windows
 
 reject_on_windows("rayraft.testing")
@@ -11,4 +11,4 @@ reject_on_windows("rayraft.testing")
 from rayraft.testing.sandbox import Sandbox  # noqa: E402
 
 __all__ = ["Sandbox"]
-load_everything()  # as on a node
+load_available()  # as on a node, a command must not be the first to import a part of rayraft

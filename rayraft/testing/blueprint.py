@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
@@ -21,9 +22,7 @@ from rayraft.machine.pickling.unpickling import loads
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.wire.requests import LATEST_RULES
 from rayraft.raft.types import Entry
-from rayraft.ray.constructor_arguments import changed_arguments_error
-from rayraft.ray.private import call_before_submissions
-from rayraft.ray.startup.options import pickle_initial_class
+from rayraft.ray.constructor_arguments import changed_arguments_error, pickle_initial_class
 
 DIVERGENCE_SEARCH_TIMEOUT_SECONDS = 30.0  # time limit for identifying a nondeterministic command
 
@@ -42,7 +41,12 @@ class Blueprint:
         with suppress(TypeError, ValueError):  # `build` reports arguments that do not fit
             self._plain_arguments = plain_arguments(cls, args, kwargs)
         self._global_state = GlobalState(cls, None, empty=True)  # until the constructor has run
-        if not self.is_builtin:
+
+    def guard_against_ray_work(self) -> None:
+        """Refuse Ray work in commands, as a node does. A test may import Ray at any time, so call this for each one."""
+        if "ray" in sys.modules and not self.is_builtin:
+            from rayraft.ray.private import call_before_submissions
+
             call_before_submissions(refuse_ray_work)
 
     def reset_class_attributes(self) -> None:

@@ -121,6 +121,7 @@ class LocalNode:
                 with replica_execution_context(), using_wall_clock(self._clock.now):
                     if self.shutdown_error is None:
                         APPLY_CONTEXT.time = self._replica.machine.time  # a query may be answered immediately
+                        self._blueprint.guard_against_ray_work()
                         work(self._replica)
                         self._run_loop_iteration()
                         timeout = min(max(0.0, self._replica.next_deadline - self._now()), 60.0)

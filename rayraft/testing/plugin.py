@@ -1,7 +1,7 @@
 """The pytest fixture. Enable it with ``pytest_plugins = ["rayraft.testing.plugin"]`` in ``conftest.py``.
 
-It is not registered as an entry point, because pytest would then import Ray on every run and rewrite the assertions in
-all of rayraft's modules.
+It is not registered as an entry point, because pytest would then import rayraft on every run and rewrite the
+assertions in all of its modules.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
@@ -16,8 +15,7 @@ from rayraft.formats.api_names import CURRENT_ARGUMENT_NAMES
 from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.user_class import unwrap_user_class
 from rayraft.ray.constructor_arguments import resolve_references
-from rayraft.ray.discovery.names import check_group_name
-from rayraft.ray.startup.start import start as start_on_ray
+from rayraft.sharding.layout import check_group_name
 from rayraft.testing.blueprint import Blueprint
 from rayraft.testing.clock import SandboxClock
 from rayraft.testing.group import SANDBOX_CLOSED_MESSAGE, LocalGroup
@@ -37,7 +35,11 @@ RUNNING_STEP_WAIT_SECONDS = 5.0  # how long `advance` waits for a running step
 TIMER_ROUNDING_SECONDS = 0.002
 # Runs count as idle after this many consecutive idle polls, because their threads keep running during a poll.
 IDLE_POLLS, POLL_SECONDS = 3, 0.002
-_DEPLOYMENT_OPTIONS = frozenset(inspect.signature(start_on_ray).parameters) - {"shards"}
+# The other parameters of `rayraft.start`, whose module imports Ray.
+DEPLOYMENT_OPTIONS = frozenset(
+    {"nodes", "witnesses", "data_dir", "placement", "allow_colocated", "allow_ephemeral", "allow_changed_args"}
+    | {"supervise", "settings", "start_timeout", "upgrade", "create", "archive", "takeover"}
+)
 
 
 class Sandbox:
@@ -240,5 +242,5 @@ def _check_deployment(options: dict[str, Any]) -> None:
     if options.pop("shards", None) is not None:
         raise BadConfiguration("a sandbox runs each object as a single group: omit shards, or test with rayraft.start")
     names = {CURRENT_ARGUMENT_NAMES.get(name, name) for name in options}
-    if unknown := sorted(names - _DEPLOYMENT_OPTIONS):
+    if unknown := sorted(names - DEPLOYMENT_OPTIONS):
         raise BadConfiguration(f"start has no argument {unknown[0]!r}: pass arguments for __init__ in args or kwargs")

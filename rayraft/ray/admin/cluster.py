@@ -67,7 +67,6 @@ from rayraft.ray.discovery.names import (
     NAMESPACE,
     Groups,
     actor_names,
-    check_group_name,
     find_nodes,
     find_supervisor,
     is_shard,
@@ -83,6 +82,7 @@ from rayraft.ray.private import is_ray_client
 from rayraft.ray.session import connect_to_ray, remember_parent_ray_address
 from rayraft.ray.spec import NodeReport
 from rayraft.replica.administration import PreferLeaders
+from rayraft.sharding.layout import check_group_name
 from rayraft.storage.backup import BackupHeader
 from rayraft.util.lazy import load_if_ray_is_imported
 from rayraft.util.parameters import Duration, normalize_arguments, to_seconds

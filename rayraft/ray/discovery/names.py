@@ -12,7 +12,7 @@ import ray
 from ray.actor import ActorHandle
 from ray.exceptions import RayError
 
-from rayraft.errors import BadConfiguration, NoSuchGroup
+from rayraft.errors import NoSuchGroup
 from rayraft.raft.types import NodeId
 from rayraft.ray.client.connection import honors_deadline
 from rayraft.ray.process.hosting.departures import departed_nodes
@@ -27,19 +27,8 @@ NodeKey: TypeAlias = tuple[str, NodeId]  # a group name and a node ID
 HostAndVitals: TypeAlias = "tuple[ActorHandle, Vitals | None]"  # a node's host, and the vitals it reports
 NAMESPACE = "rayraft"
 _SHARD_NAME_PATTERN = re.compile(r"(.+)#(\d+)")
-_GROUP_NAME_PATTERN = re.compile(r"[A-Za-z0-9_.-]{1,100}")
 _HOST_PREFIX = "nodes-"  # starts the second part of a host actor's name
 HOST_TIMEOUT_SECONDS = 1.0  # if a host does not list its nodes in time, the Ray head's record decides
-
-
-def check_group_name(name: str, *, of_shard: bool = False) -> None:
-    """Raise BadConfiguration unless ``name`` is a valid group name.
-
-    With ``of_shard``, also accept a shard name: the object's name, ``#`` and a number.
-    """
-    whole = object_name_of(name) if isinstance(name, str) and of_shard else name
-    if not isinstance(whole, str) or not _GROUP_NAME_PATTERN.fullmatch(whole):
-        raise BadConfiguration(f"a group name must be 1 to 100 letters, digits, '_', '.' or '-', not {name!r}")
 
 
 def shard_name(name: str, number: int) -> str:

@@ -20,17 +20,17 @@ from rayraft.errors import BadConfiguration
 from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.archive_state import ArchiveSettings
 from rayraft.machine.code.classes import attach_sources
-from rayraft.machine.pickling.by_value import pickle_with_visitor
-from rayraft.machine.pickling.unpicklable import is_picklable, unpicklable_member
 from rayraft.machine.user_class import unwrap_user_class
 from rayraft.raft.types import Configuration
 from rayraft.ray.admin.archive import archive_of_shard
 from rayraft.ray.admin.cluster import Cluster
-from rayraft.ray.discovery.names import SHARD_DIRECTORY_PREFIX, check_group_name, is_shard, shard_name
+from rayraft.ray.constructor_arguments import pickle_initial_class
+from rayraft.ray.discovery.names import SHARD_DIRECTORY_PREFIX, is_shard, shard_name
 from rayraft.ray.machines.placement import Placement
 from rayraft.ray.settings import MAX_NODES, Settings, invalid_group_size_error
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.startup.initial_class import describe_class
+from rayraft.sharding.layout import check_group_name
 from rayraft.storage.guards.identity import IDENTITY_FILE, FoundingClass, cluster_creation_time, new_cluster_id
 
 
@@ -174,23 +174,3 @@ def resolve_data_dir(data_dir: object) -> Path:
             "the URL as archive="
         )
     return Path(data_dir).expanduser().resolve()
-
-
-def pickle_initial_class(cls: type, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
-    """Return the pickled (class, args, kwargs) for the nodes. Raises BadConfiguration."""
-    if not isinstance(args, Sequence) or isinstance(args, (str, bytes)) or not isinstance(kwargs, Mapping):
-        raise BadConfiguration(
-            f"args must be a list or tuple and kwargs a dictionary, not {args!r} and {kwargs!r}: for a single "
-            "argument, use args=(value,)"
-        )
-    try:
-        data = pickle_with_visitor((cls, tuple(args), dict(kwargs)))
-    except Exception as error:
-        parts = {"args": args, "kwargs": kwargs}
-        at_fault = (name for name in parts if not is_picklable(parts[name]))
-        what = next(at_fault, "") or unpicklable_member(cls) or f"{cls.__name__} or something it references"
-        raise BadConfiguration(
-            f"{what} cannot be pickled, so it cannot be sent to the nodes ({error}): create unpicklable objects in "
-            "__init__, which runs on the nodes"
-        ) from error
-    return data

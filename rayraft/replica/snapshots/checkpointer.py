@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from rayraft.raft.types import SnapshotMeta
 from rayraft.replica.memory.forked import ChildFailed
@@ -19,7 +20,9 @@ from rayraft.replica.snapshots.snapshotter import (
 from rayraft.replica.snapshots.trial_load import TrialLoad
 from rayraft.storage.files import remove_in_background
 from rayraft.storage.snapshot.file_store import FileSnapshotStore
-from rayraft.storage.state.state_db import StateDatabase
+
+if TYPE_CHECKING:  # the sandbox runs a replica without RocksDB
+    from rayraft.storage.state.state_db import StateDatabase
 
 CHECKPOINT_DIRECTORY = "checkpoint"  # inside the staging directory, because RocksDB insists on creating it
 LARGE_PICKLE_BYTES = 8 << 20  # the objects in such a pickle may take `LARGE_STATE_BYTES` of memory
