@@ -53,8 +53,10 @@ from rayraft.machine.pickling.arguments import (
 )
 from rayraft.machine.pickling.buffer_streams import Part, PartList
 from rayraft.machine.pickling.by_value import reduce_with_slots
+from rayraft.machine.pickling.bytecode import guarded_loads
 from rayraft.machine.pickling.fidelity.fallback import without_fallback
 from rayraft.machine.pickling.portable import find_code, first_string, is_stub, load_with_stubs
+from rayraft.machine.pickling.stored_source import dumps_with_source
 from rayraft.machine.pickling.unpickling import loads_call, loads_own_state, loads_result
 from rayraft.machine.pickling.yielding_reader import gil_yielding_stream
 from rayraft.machine.sealed import PickleOutline, Sealed, stub_for_class
@@ -124,9 +126,9 @@ class Raised:
     def of(cls, error: BaseException) -> Raised:
         """Pickle an exception. If it does not survive pickling, use a CommandFailed with its type name and text."""
         try:
-            pickled = cloudpickle.dumps(error.with_traceback(None), PICKLE_PROTOCOL)
+            pickled = dumps_with_source(error.with_traceback(None))
             # An exception may pickle but then fail to load, or load as something else.
-            round_trips = isinstance(pickle.loads(pickled), BaseException)
+            round_trips = isinstance(guarded_loads(pickled), BaseException)
         except BaseException:  # pickling runs the exception's own methods, which may raise anything
             round_trips = False
         if not round_trips:

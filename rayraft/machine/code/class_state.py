@@ -11,11 +11,11 @@ from collections.abc import Container, Iterator, Mapping
 from types import ModuleType
 from typing import Any, NamedTuple, TypeAlias
 
-import cloudpickle
-
 from rayraft.machine.code.variables import Variable, check_iterator
 from rayraft.machine.hashing.content import content_digest
 from rayraft.machine.pickling.by_value import pickle_with_visitor
+from rayraft.machine.pickling.bytecode import guarded_loads
+from rayraft.machine.pickling.stored_source import dumps_with_source
 
 ClassAttributeKey: TypeAlias = tuple[str, str]  # (defining class, attribute name)
 _MAX_COPY_BYTES = 1 << 20  # a copy of the original value is kept in memory up to this pickled size
@@ -43,7 +43,7 @@ class ClassState:
         self._original_values: dict[ClassAttributeKey, OriginalAttributeValue] = {}
         for key, value in () if empty else _data_attributes(cls):
             try:
-                pickled = cloudpickle.dumps(value)
+                pickled = dumps_with_source(value)
                 self._original_values[key] = OriginalAttributeValue(
                     content_digest(value), pickled if len(pickled) <= _MAX_COPY_BYTES else b""
                 )
@@ -84,9 +84,7 @@ class ClassState:
     @property
     def original_values(self) -> dict[str, Any]:
         """The initial value of each class attribute, by name. Large values are omitted."""
-        return {
-            name: cloudpickle.loads(item.pickled) for (_, name), item in self._original_values.items() if item.pickled
-        }
+        return {name: guarded_loads(item.pickled) for (_, name), item in self._original_values.items() if item.pickled}
 
     def inherit_values(self, attributes: Mapping[ClassAttributeKey, Any]) -> None:
         """Adopt the values from another version of the class, for the attributes that both versions have."""
@@ -115,7 +113,7 @@ class ClassState:
                 if key in attributes:
                     setattr(base, name, attributes[key])
                 elif key in changed and self._original_values[key].pickled:
-                    setattr(base, name, cloudpickle.loads(self._original_values[key].pickled))
+                    setattr(base, name, guarded_loads(self._original_values[key].pickled))
 
 
 def _data_attributes(cls: type) -> Iterator[tuple[ClassAttributeKey, Any]]:

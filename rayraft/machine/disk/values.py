@@ -17,7 +17,6 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Any
 
-import cloudpickle
 import google_crc32c
 
 from rayraft.errors import ClassNotLoadable
@@ -29,6 +28,7 @@ from rayraft.machine.pickling.fidelity.fallback import load_with_fallback
 from rayraft.machine.pickling.fidelity.subclasses import subclass_reducer
 from rayraft.machine.pickling.locks import reduce_lock
 from rayraft.machine.pickling.recursion import PICKLE_PROTOCOL
+from rayraft.machine.pickling.stored_source import SourcePickler
 from rayraft.machine.sealed import Sealed
 from rayraft.machine.wire.requests import ACTOR_RULES, FALLBACK_RULES
 from rayraft.util.plain_trees import plain_tree
@@ -53,7 +53,7 @@ def _class_at(position: int) -> type:
     raise NotImplementedError
 
 
-class _RecordPickler(cloudpickle.Pickler):  # type: ignore[misc]
+class _RecordPickler(SourcePickler):
     """Refers to classes by their position in a list, which is part of the state in memory.
 
     A script's class is therefore stored once instead of in every value, and a class upgrade applies to all values.

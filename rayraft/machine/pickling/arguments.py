@@ -13,6 +13,7 @@ import cloudpickle
 from rayraft.errors import BadCall
 from rayraft.machine.pickling.by_value import FUNCTOOLS_REDUCERS
 from rayraft.machine.pickling.external_objects import ForeignClass, foreign_reducer
+from rayraft.machine.pickling.stored_source import SourcePickler
 from rayraft.machine.sealed import Sealed
 from rayraft.util.lazy import load_if_ray_is_imported
 from rayraft.util.plain_trees import PLAIN_TYPES as PLAIN_TYPES
@@ -104,7 +105,7 @@ class _Reducers(ChainMap[type, Any]):
         raise KeyError(kind)
 
 
-class ValuePickler(cloudpickle.Pickler):  # type: ignore[misc]
+class ValuePickler(SourcePickler):
     """Pickles call arguments. Classes from ``__main__`` go by value, since other processes cannot import them."""
 
     dispatch_table: ClassVar[ChainMap[type, Any]] = _Reducers(

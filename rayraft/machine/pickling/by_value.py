@@ -20,6 +20,7 @@ import cloudpickle
 
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.iterators import restore_itertools_pickling
+from rayraft.machine.pickling.stored_source import SourcePickler
 from rayraft.machine.pickling.type_hints import register_type_hints
 from rayraft.machine.user_class import without_ray_remote
 from rayraft.util.locks import new_rlock
@@ -106,7 +107,7 @@ def reduce_with_slots(obj: Any) -> Any:
 def pickle_with_visitor(value: Any, visit: Callable[[Any], tuple[Any, ...] | None] = lambda _: None) -> bytes:
     """Pickle like cloudpickle. ``visit`` sees all but plain values and containers, and may return a reduce tuple."""
 
-    class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+    class Pickler(SourcePickler):
         def reducer_override(self, obj: Any) -> Any:
             if (plain := without_ray_remote(obj)) is not obj:
                 return getitem, ((plain,), 0)

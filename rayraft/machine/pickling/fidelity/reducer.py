@@ -10,8 +10,6 @@ from operator import getitem
 from types import FunctionType, MappingProxyType, MethodType
 from typing import Any
 
-import cloudpickle
-
 from rayraft.machine.pickling.fidelity.arrays import ArrayReducer
 from rayraft.machine.pickling.fidelity.constants import constants_in_use, constants_of, is_sentinel
 from rayraft.machine.pickling.fidelity.identity import reduce_owner, reduce_owner_method, reduce_sentinel
@@ -20,6 +18,7 @@ from rayraft.machine.pickling.fidelity.subclasses import PICKLING_HOOKS, overrid
 from rayraft.machine.pickling.fidelity.survey import Survey, Traversal, is_pandas_class, is_subclass
 from rayraft.machine.pickling.fidelity.tensors import TensorReducer, reduce_optimizer, reduce_untyped_storage
 from rayraft.machine.pickling.locks import is_held, is_lock_class, reduce_lock, replacement_for, saves_locks
+from rayraft.machine.pickling.stored_source import SourcePickler
 
 Reduce = Callable[[Any], Any]
 _DICT_VIEWS = {
@@ -52,7 +51,7 @@ def has_state_reducer(kind: type, owner: Any) -> bool:
 
 def code_reducer() -> Reduce:
     """Return cloudpickle's reducer for the classes and functions of one pickle."""
-    reduce: Reduce = cloudpickle.Pickler(io.BytesIO()).reducer_override
+    reduce: Reduce = SourcePickler(io.BytesIO()).reducer_override
     return reduce
 
 
