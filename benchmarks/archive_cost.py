@@ -1,7 +1,5 @@
 """Print the monthly bill of a few typical archives. It needs no cluster or store."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final, NamedTuple
 

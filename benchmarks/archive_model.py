@@ -1,7 +1,5 @@
 """A group with a steady load, whose archive the real writer produces on a simulated clock and in memory."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Iterator, Sequence

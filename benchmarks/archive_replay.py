@@ -3,8 +3,6 @@
 It needs no cluster. The store is in memory, with a latency but no limit on its bandwidth, which favors the snapshot.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import time

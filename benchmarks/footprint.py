@@ -3,8 +3,6 @@
 Run it with `python benchmarks/footprint.py`. It needs Linux but not Ray. Each measurement uses a fresh process.
 """
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import os

@@ -3,8 +3,6 @@
 python benchmarks/in_tasks.py [--count N] [--rounds N] [--data-dir DIR] [--address ADDRESS]
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from statistics import median

@@ -3,8 +3,6 @@
 python benchmarks/own_class.py [--callers N] [--rounds N] [--data-dir DIR] [--address ADDRESS]
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from statistics import median

@@ -3,8 +3,6 @@
 python benchmarks/plot_curve.py RESULTS.json [--out PLOT.png]
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Annotated

@@ -3,8 +3,6 @@
 python benchmarks/run.py [NAME [OPTIONS...]]
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

@@ -3,8 +3,6 @@
 python benchmarks/shard_overhead.py [--seconds N] [--rounds N] [--data-dir DIR] [--address ADDRESS]
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import Final
 

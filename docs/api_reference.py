@@ -1,7 +1,5 @@
 """Generate api.md from the signatures and docstrings of the public API. `make docs` runs this."""
 
-from __future__ import annotations
-
 import ast
 import copy
 import enum

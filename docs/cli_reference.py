@@ -1,7 +1,5 @@
 """Generate cli.md from the help text of each command. `make docs` runs this."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """MkDocs hooks that add the README and the changelog to the site as pages, and notebooks and examples as files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The exceptions that rayraft raises. Each message states what happened and what to do."""
 
-from __future__ import annotations
-
 from concurrent import futures
 
 

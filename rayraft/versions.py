@@ -1,7 +1,5 @@
 """The package version, and pickle formats that stay readable across versions, in Ray calls and in stored data."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 from typing import Any, TypeVar
@@ -12,7 +10,7 @@ __version__ = "2.0.0"
 Record = TypeVar("Record", bound=type)
 
 
-def between_versions(cls: Record) -> Record:
+def between_versions[Record: type](cls: Record) -> Record:
     """Pickle a dataclass or Struct by field name, so that later versions can add fields.
 
     Unknown fields are ignored and missing fields get their defaults, so every new field needs a default. A field

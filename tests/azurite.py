@@ -1,7 +1,5 @@
 """Azurite, the emulator of Azure Blob Storage, on loopback. `conftest.py` makes its fixtures available to all tests."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import email.utils

@@ -1,7 +1,5 @@
 """Certificate authorities and certificates for tests."""
 
-from __future__ import annotations
-
 import secrets
 import ssl
 import time

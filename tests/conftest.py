@@ -1,7 +1,5 @@
 """One local Ray cluster for the whole session, and a fixture that shuts groups down after each test."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import gc

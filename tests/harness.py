@@ -4,8 +4,6 @@ The cores and their `MemoryLogStore` disks are real; only the network and the cl
 `Laws` checks what must never happen, so a test needs to assert only what it is about.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 from bisect import bisect_left

@@ -5,8 +5,6 @@ class registries. A thread cannot be stopped from outside, so a test that leaves
 creates lasts as long as the fixture's scope.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 import threading
@@ -117,7 +115,7 @@ def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any]) -> Generator[None, 
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
+def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
     """Record success, because a test that raises may not have stopped its threads."""
     yield
     item.stash[PASSED] = True

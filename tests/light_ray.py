@@ -1,7 +1,5 @@
 """Settings that make a Ray cheaper to start and to keep running, because tests have the cores of one small machine."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A pytest plugin that marks the tests on the shared Ray as `cluster`, and runs them last."""
 
-from __future__ import annotations
-
 import pytest
 
 

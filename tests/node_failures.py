@@ -4,8 +4,6 @@ A node whose loop fails exits its process. So does a Ray that a background threa
 Neither leaves a traceback. The replacements last for the whole session, because a thread may outlive its test.
 """
 
-from __future__ import annotations
-
 import functools
 import threading
 import traceback
@@ -73,7 +71,7 @@ def _fail_if_any() -> None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
+def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
     if item.get_closest_marker("cluster"):
         item.config.stash[USES_RAY] = True
     try:
@@ -83,7 +81,7 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_teardown() -> Generator[None, None, None]:
+def pytest_runtest_teardown() -> Generator[None]:
     try:
         yield
     finally:

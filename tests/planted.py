@@ -1,7 +1,5 @@
 """Helpers for tests that plant a bug in the code and prove that a check finds it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

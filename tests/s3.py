@@ -1,7 +1,5 @@
 """Fixtures for a real S3 server on loopback. `conftest.py` makes them available to all tests."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 

@@ -1,19 +1,15 @@
 """Run a generated check on the range that the `seeds` fixture returns, so that a failure names its seed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 import hypothesis
 from hypothesis import HealthCheck, given, settings
 from hypothesis.stateful import RuleBasedStateMachine, run_state_machine_as_test
 from hypothesis.strategies import SearchStrategy
 
-T = TypeVar("T")
 
-
-def run_each(run: Callable[[int], T], seeds: Iterable[int]) -> list[T]:
+def run_each[T](run: Callable[[int], T], seeds: Iterable[int]) -> list[T]:
     results = []
     for seed in seeds:
         try:
@@ -24,7 +20,7 @@ def run_each(run: Callable[[int], T], seeds: Iterable[int]) -> list[T]:
     return results
 
 
-def check_examples(check: Callable[[T], None], strategy: SearchStrategy[T], seeds: range) -> None:
+def check_examples[T](check: Callable[[T], None], strategy: SearchStrategy[T], seeds: range) -> None:
     """Draw one example per seed. Hypothesis itself takes only the first seed."""
     test = _settings(seeds)(given(strategy)(check))
     run_each(lambda seed: hypothesis.seed(seed)(test)(), seeds[:1])

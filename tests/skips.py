@@ -1,7 +1,5 @@
 """A pytest plugin that fails unexpected skips under `--strict-skips`, so that no test drops out of CI unnoticed."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Generator
 from typing import Any

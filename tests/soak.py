@@ -6,8 +6,6 @@ outcome never depends on chance. With `--soak FIRST`, it gets a longer range tha
 A test with the `soak` marker runs only with `--soak`. That option deselects the tests that are of neither kind.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import pytest

@@ -1,7 +1,5 @@
 """`--stalls`: pause threads at random where they synchronize, to expose races that otherwise need a busy machine."""
 
-from __future__ import annotations
-
 import random
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Run a hypothesis state machine inside a test, always in the same way, to prove that it finds a planted bug."""
 
-from __future__ import annotations
-
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis.stateful import RuleBasedStateMachine, run_state_machine_as_test
 

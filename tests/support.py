@@ -1,15 +1,10 @@
 """Helpers for any test: waiting for a condition, and running a program in a fresh interpreter."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import textwrap
 import time
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 HANG_TIMEOUT = 180.0  # seconds; it only detects a hang, so a passing test never waits this long
 ASSERT_NO_RAY = "assert not {'ray', 'rocksdict'} & sys.modules.keys()"
@@ -22,7 +17,7 @@ def run(*parts: str, stdin: bytes = b"") -> None:
     assert result.returncode == 0, f"{program}\n{result.stderr.decode()}"
 
 
-def until(condition: Callable[[], T | None], what: str = "the condition", *, timeout_s: float = HANG_TIMEOUT) -> T:
+def until[T](condition: Callable[[], T | None], what: str = "the condition", *, timeout_s: float = HANG_TIMEOUT) -> T:
     """Poll until ``condition()`` returns a true value, and return that value.
 
     Pass ``timeout_s`` only if a timeout in the product could otherwise make the condition true for the wrong reason.

@@ -1,7 +1,5 @@
 """Unpacks the project's own tar files on every supported Python."""
 
-from __future__ import annotations
-
 import io
 import tarfile
 from pathlib import Path

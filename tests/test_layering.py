@@ -3,8 +3,6 @@
 Between packages, every import counts, including those for type checkers and those inside functions.
 """
 
-from __future__ import annotations
-
 import ast
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Lazy imports: a client needs neither Ray nor RocksDB, and import side effects hold in every import order."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import os

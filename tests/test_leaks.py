@@ -1,7 +1,5 @@
 """The leak plugin, with planted leaks."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The plugin for failures on a node's threads, with planted failures."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The notebooks are stored with their output, and the client notebook runs from top to bottom."""
 
-from __future__ import annotations
-
 import ast
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The sdist and the wheel build without warnings, and the README's example runs on the installed wheel."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

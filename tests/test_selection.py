@@ -1,7 +1,5 @@
 """Which tests and seeds each command runs."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

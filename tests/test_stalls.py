@@ -1,7 +1,5 @@
 """The `--stalls` option."""
 
-from __future__ import annotations
-
 import random
 import threading
 

@@ -1,7 +1,5 @@
 """Two versions of rayraft understand each other's records."""
 
-from __future__ import annotations
-
 import pickle
 from dataclasses import field, make_dataclass
 from typing import Any

@@ -3,8 +3,6 @@
 ray job submit --runtime-env benchmarks/job/env.yaml -- python main.py DATA_DIR [--nodes 3,5,7] [--seconds N]
 """
 
-from __future__ import annotations
-
 import json
 
 import typer

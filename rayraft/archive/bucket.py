@@ -8,8 +8,6 @@
    `failure_of` tells whether a retry can help.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple, Protocol

@@ -6,8 +6,6 @@ No record refers to a bundle. A restore finds bundles by listing, and reads the 
 missing, damaged or from another history.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections import deque
@@ -191,5 +189,5 @@ def _unpack(url: str, bundle: Bundle, last: RecordHeader, data: bytes) -> list[l
         return None
     try:
         return _decode_bundle(verify_checksum(url, bundle.name, data))
-    except (DamagedArchive, msgspec.DecodeError):
+    except DamagedArchive, msgspec.DecodeError:
         return None

@@ -5,8 +5,6 @@ creating a claim there, so the previous writer's next create fails. Claims are n
 that writer was paused.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """A `Bucket` in Amazon S3, Google Cloud Storage or Azure Blob Storage, accessed through obstore."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading
@@ -66,7 +64,7 @@ class CloudBucket:
                 try:
                     store.put(name, data, mode="create", use_multipart=False)
                     return True
-                except (self._obstore.exceptions.AlreadyExistsError, self._obstore.exceptions.PreconditionError):
+                except self._obstore.exceptions.AlreadyExistsError, self._obstore.exceptions.PreconditionError:
                     # obstore reports 409 like 412, but on S3 it only means that another request was in flight.
                     with _ignore_missing_object():
                         self._store().head(name)

@@ -3,8 +3,6 @@
 The client's messages quote request URLs, which carry SAS tokens, and response bodies, which echo key IDs and tokens.
 """
 
-from __future__ import annotations
-
 import os
 import re
 

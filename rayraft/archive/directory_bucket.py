@@ -1,7 +1,5 @@
 """A `Bucket` in a local or shared directory. The file system must support hard links."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os
@@ -60,7 +58,7 @@ class DirectoryBucket:
             try:
                 with open(self._path(name), "rb") as file:
                     return file.read(length)
-            except (FileNotFoundError, IsADirectoryError):
+            except FileNotFoundError, IsADirectoryError:
                 return None
 
     def list(self, directory: str) -> Iterator[StoredObject]:
@@ -134,7 +132,7 @@ def _open_with_parents(path: Path) -> BinaryIO:
         try:
             make_directory(path.parent)
             return open(path, "xb", opener=private_opener)
-        except (FileNotFoundError, FileExistsError):  # a concurrent delete may have pruned a parent
+        except FileNotFoundError, FileExistsError:  # a concurrent delete may have pruned a parent
             attempts -= 1
             if blocker := next((each for each in path.parents if each.is_file()), None):
                 raise NotADirectoryError(f"{blocker} is not a directory") from None

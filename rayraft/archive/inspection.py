@@ -1,7 +1,5 @@
 """Describe an archive from the outside. Nothing here writes to the store or unpickles anything."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Check that a URL has the layout of the object that is about to use it, and does not overlap another archive."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Tell an unmounted volume from an empty directory. Both leave a path that can be written to."""
 
-from __future__ import annotations
-
 import os
 import re
 import threading
@@ -65,7 +63,7 @@ def _mount_id(directory: Path) -> MountId:
         try:
             with open(f"/proc/self/fdinfo/{descriptor}", "rb", buffering=0) as file:
                 match = _MOUNT_ID.search(file.read())
-        except (FileNotFoundError, PermissionError):  # a sandbox may hide /proc
+        except FileNotFoundError, PermissionError:  # a sandbox may hide /proc
             match = None
         return device, int(match[1]) if match else 0
     finally:

@@ -1,7 +1,5 @@
 """The archive options that users pass to `start` and `restore`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import timedelta
 from numbers import Real

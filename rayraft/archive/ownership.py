@@ -1,7 +1,5 @@
 """Who may extend an archive: create it, tell whose disks are current, and take it over for a restored group."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple

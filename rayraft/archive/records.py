@@ -10,8 +10,6 @@ Each object is written once, by a conditional create, and ends with a checksum t
 starts with a `RecordHeader` that describes the whole archive up to that record, so the newest one is the manifest.
 """
 
-from __future__ import annotations
-
 import enum
 import re
 import struct

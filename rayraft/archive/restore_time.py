@@ -4,8 +4,6 @@ Strings have their own grammar, because `datetime.fromisoformat` differs between
 after a date, or the last digits of a long number, as a time of day.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from datetime import date, datetime, timedelta, timezone
@@ -40,7 +38,7 @@ def parse_restore_time(at: object) -> float:
         shown = format_time(seconds)
     except BadConfiguration:
         raise
-    except (ValueError, TypeError, OverflowError, OSError):
+    except ValueError, TypeError, OverflowError, OSError:
         raise BadConfiguration(
             'the restore time must be a datetime, a Unix time in seconds, or a string such as "2026-12-24 09:00" '
             f'(local time), "2026-12-24 09:00:30 UTC" or "2026-12-24 10:00+01:00", not {at!r}'

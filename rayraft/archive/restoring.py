@@ -1,12 +1,10 @@
 """Restore: choose a point in an archive, and write it to a new node's disk as a snapshot and a log."""
 
-from __future__ import annotations
-
 import math
 import time as clocks
 from collections.abc import Iterator
 from contextlib import contextmanager
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 
 import msgspec
 from msgspec.structs import astuple
@@ -51,7 +49,7 @@ class RestorePoint(msgspec.Struct, frozen=True):
 
 
 def format_time(seconds: float) -> str:
-    return datetime.fromtimestamp(seconds, timezone.utc).strftime("%Y-%m-%d %H:%M:%S UTC")
+    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
 
 
 def point_of(url: str, header: RecordHeader) -> RestorePoint:

@@ -1,7 +1,5 @@
 """Wait out a store's transient failures, for callers that have no retry loop of their own, such as a restore."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable, Iterator, Sequence

@@ -4,8 +4,6 @@
 verdict of `rayraft.archive.ownership.judge_resumed`. `start` then stops the nodes and decides again.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -4,8 +4,6 @@ The writer compares the wall clock with log time, and lists each jump in the rec
 archive into periods, and only within a period do times increase.
 """
 
-from __future__ import annotations
-
 from itertools import pairwise
 from math import inf
 from typing import Any, NamedTuple

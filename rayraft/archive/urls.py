@@ -1,7 +1,5 @@
 """Parse the locations of archives, backups and spilled results: object store URLs and directories."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Read everything that an archive retains, and list its damage. Nothing here writes to the store or unpickles."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, TypeVar

@@ -1,7 +1,5 @@
 """Check the address of a Ray cluster. Ray itself retries a wrong one for minutes."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -1,7 +1,5 @@
 """The `rayraft.benchmark` entry point. Its dependencies are imported lazily to keep `import rayraft` fast."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Final
 
 from rayraft.util.parameters import Duration, normalize_arguments, to_seconds

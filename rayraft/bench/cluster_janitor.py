@@ -4,8 +4,6 @@ A group's actors are detached, so Ray keeps them when the driver dies. The janit
 that the driver owns, which Ray ends with the driver, even if the driver's whole machine is lost.
 """
 
-from __future__ import annotations
-
 import contextlib
 import glob
 import logging

@@ -1,7 +1,5 @@
 """`rayraft demo`: run a load, kill the leader halfway through, and verify that nothing is lost."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

@@ -1,7 +1,5 @@
 """Run a benchmark on emulated machines. The client runs on the first one, in a new process."""
 
-from __future__ import annotations
-
 import contextlib
 import glob
 import json

@@ -1,7 +1,5 @@
 """Kill the leader's process and observe the failover."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,14 +1,12 @@
 """Look at each group before and after its load, to report where the calls went and what happened in between."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math
 from collections.abc import Iterator, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import ray
 
@@ -24,8 +22,8 @@ from rayraft.ray.spec import NodeReport
 
 REPLY_TIMEOUT_SECONDS: Final = 10.0
 ADVICE: Final = "Its figures do not describe a steady group, so run the benchmark again."
-Reports: TypeAlias = Mapping[int, NodeReport | Exception]
-ReportsByShard: TypeAlias = Mapping[int, Reports]
+type Reports = Mapping[int, NodeReport | Exception]
+type ReportsByShard = Mapping[int, Reports]
 
 log = logging.getLogger("rayraft")
 

@@ -1,7 +1,5 @@
 """Place every measured group alike, so that its leader is as far from the client whatever the group's size."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import ray

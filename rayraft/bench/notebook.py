@@ -1,7 +1,5 @@
 """Run the benchmark from Python code or a notebook, returning the results instead of printing them."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import pickle

@@ -1,7 +1,5 @@
 """Ask the nodes of each measured group what they are. Reports describe groups from these answers, not from options."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Callable, Iterator, Mapping
@@ -135,7 +133,7 @@ def _ask_processes(cluster: Any, shards: ReportsByShard, is_sharded: bool) -> li
             for node, report in reports.items()
             if isinstance(report, NodeReport) and report.replica
         ]
-    except (AttributeError, KeyError, RayraftError):
+    except AttributeError, KeyError, RayraftError:
         return []
     probe = _new_probe()
     # The nodes of a sharded object are child processes of one actor per machine.

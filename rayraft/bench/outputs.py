@@ -1,7 +1,5 @@
 """The files that a benchmark run writes: check their paths before the run, and say where they are after it."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -1,7 +1,5 @@
 """The settings of a benchmark run, and the groups that it measures."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os
@@ -390,7 +388,7 @@ def _parse_option(name: str, given: Any, option: Field[Any]) -> Any:
         numbers = tuple(map(kind, parts))
         if any(number != float(part) for number, part in zip(numbers, parts, strict=True)):  # a fraction, or NaN
             raise ValueError
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         whole = ", with no fractions" * (kind is int)
         raise BadConfiguration(f"{name} must be numbers separated by commas{whole}, not {given!r}") from None
     if not numbers or not all(0 < number < math.inf for number in numbers):

@@ -1,13 +1,11 @@
 """Progress display: a bar with throughput and remaining time on a terminal, periodic lines elsewhere."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeVar
 
 from rich.console import Console, RenderableType
 from rich.progress import BarColumn, Progress, SpinnerColumn, TextColumn, TimeRemainingColumn
@@ -23,7 +21,7 @@ BAR_INTERVAL_SECONDS: Final = 0.1
 RATE_WINDOW_SECONDS: Final = 1.0  # window for the current throughput
 MIN_FRACTION_FOR_ESTIMATE: Final = 0.1  # before that, startup dominates the elapsed time
 
-ProgressCallback: TypeAlias = Callable[[float, str], None]  # receives the progress and the formatted throughput
+type ProgressCallback = Callable[[float, str], None]  # receives the progress and the formatted throughput
 
 
 class Phase:

@@ -1,7 +1,5 @@
 """The preset of `rayraft bench quick`: many sections, at small sizes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final

@@ -1,7 +1,5 @@
 """Parse the options of a benchmark run. The command line and `rayraft.benchmark` both come through here."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace

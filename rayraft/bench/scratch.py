@@ -1,7 +1,5 @@
 """Create the directories and group names of a run, and hand them to the janitors that remove them."""
 
-from __future__ import annotations
-
 import contextlib
 import glob
 import os

@@ -1,7 +1,5 @@
 """The keys of the results of a section that runs once for each of several group sizes."""
 
-from __future__ import annotations
-
 
 def with_size(section: str, nodes: int | None) -> str:
     """Return the key of a section's results at one of several group sizes, such as ``reads@5``."""

@@ -1,7 +1,5 @@
 """Choose the sections of a run, and check its options against them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any, Final
 

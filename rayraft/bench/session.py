@@ -1,7 +1,5 @@
 """Connect to Ray and start a replicated store for a benchmark, and clean up both afterward."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

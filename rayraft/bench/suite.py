@@ -1,7 +1,5 @@
 """Run the selected sections, optionally several times."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping

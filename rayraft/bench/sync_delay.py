@@ -5,8 +5,6 @@ call, and unlike LD_PRELOAD, it works for Go programs. This file also runs as a 
 library.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

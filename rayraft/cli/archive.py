@@ -1,7 +1,5 @@
 """The `archive info`, `archive verify` and `archive flush` commands."""
 
-from __future__ import annotations
-
 import math
 import time
 from typing import Annotated

@@ -1,7 +1,5 @@
 """The `backup`, `backup-info` and `restore` commands."""
 
-from __future__ import annotations
-
 import datetime
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The Typer application and shared command helpers: options, help text, output and error handling."""
 
-from __future__ import annotations
-
 import enum
 import functools
 import importlib
@@ -74,7 +72,7 @@ def command(
     return register
 
 
-def _with_reserved_stdout(function: Function, *, always: bool) -> Function:
+def _with_reserved_stdout[Function: Callable[..., Any]](function: Function, *, always: bool) -> Function:
     @functools.wraps(function)
     def run(*args: Any, **options: Any) -> Any:
         if always or options.get("as_json"):
@@ -137,7 +135,7 @@ TimeoutOption = Annotated[
 ]
 
 
-class ReplayCheckChoice(str, enum.Enum):
+class ReplayCheckChoice(enum.StrEnum):
     STRICT = "strict"
     OUTCOMES = "outcomes"
     OFF = "off"
@@ -231,7 +229,7 @@ def fail(message: str, code: int = 1) -> NoReturn:
     raise typer.Exit(code) from None
 
 
-def with_one_line_errors(function: Function) -> Function:
+def with_one_line_errors[Function: Callable[..., Any]](function: Function) -> Function:
     """Wrap a command to print rayraft errors as one line, then exit with 2 for a usage error and 1 otherwise."""
 
     @functools.wraps(function)

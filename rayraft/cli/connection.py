@@ -1,7 +1,5 @@
 """Connect a data command to its object: by name through Ray, or by URL through a gateway."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

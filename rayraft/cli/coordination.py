@@ -1,7 +1,5 @@
 """The `lock`, `locks` and `watch` commands."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import typer

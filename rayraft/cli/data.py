@@ -1,7 +1,5 @@
 """Data commands: `get`, `put`, `delete` and `scan` for a KeyValue, and `call` for any object."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import enum
@@ -51,7 +49,7 @@ FencingTokenOption = Annotated[
 ]
 
 
-class ValueType(str, enum.Enum):
+class ValueType(enum.StrEnum):
     TEXT = "text"
     JSON = "json"
     BYTES = "bytes"
@@ -373,5 +371,5 @@ def _to_json_compatible(value: Any, parents: tuple[int, ...]) -> Any:
             return _to_json_compatible(convert(), parents)
     try:
         return _to_json_compatible(msgspec.to_builtins(value), parents)  # bytes as base64, times as ISO 8601
-    except (TypeError, RecursionError):
+    except TypeError, RecursionError:
         return repr(value)

@@ -1,7 +1,5 @@
 """The durable actors of a store, as `status`, `delete` and the web UI show them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from difflib import get_close_matches
 from typing import TYPE_CHECKING, Any, Final

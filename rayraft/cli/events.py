@@ -1,7 +1,5 @@
 """The `events` command."""
 
-from __future__ import annotations
-
 import time
 from typing import Annotated
 

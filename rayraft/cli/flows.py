@@ -1,7 +1,5 @@
 """`rayraft flows`: inspect and control workflow runs."""
 
-from __future__ import annotations
-
 import shlex
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """The `gateway` command: serve the groups of a Ray cluster to clients outside it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

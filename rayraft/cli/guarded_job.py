@@ -8,8 +8,6 @@ Through a gateway, the group cannot check the process, so the lock lasts only as
 The guard is told when the lease expires, and stops the job in time even if this process is suspended.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -4,8 +4,6 @@ The guard runs as a script and imports only the standard library, so it starts q
 Its arguments are the descriptor of a socket to `rayraft lock` and the job's command line. It exits with the job's code.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

@@ -1,7 +1,5 @@
 """Commands for failed jobs and failed parts of batch jobs: `jobs failed`, `jobs retry` and `jobs cancel`."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from typing import Annotated, Any, Literal
 

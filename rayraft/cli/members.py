@@ -1,7 +1,5 @@
 """Commands that change a group's members: `scale`, `replace` and `remove`."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Mapping
 from pathlib import Path

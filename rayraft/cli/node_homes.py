@@ -1,7 +1,5 @@
 """Find where an object's nodes keep their data, and describe what a membership change leaves behind."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 

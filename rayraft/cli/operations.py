@@ -1,7 +1,5 @@
 """Admin commands for a group: `restart`, `upgrade`, `snapshot`, `shutdown` and `forget`."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Annotated, Any

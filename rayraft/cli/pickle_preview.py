@@ -1,7 +1,5 @@
 """Describes a pickled value from its opcodes alone, without importing or calling anything that the pickle names."""
 
-from __future__ import annotations
-
 import io
 import pickletools
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Show the progress of a long operation on standard error."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 

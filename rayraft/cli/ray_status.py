@@ -1,7 +1,5 @@
 """The `list` command, and the part of `status` that needs Ray."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from rayraft.cli.common import HELP_PANEL_ESSENTIALS, JsonFlag, RayAddressOption, command, echo, print_json, print_table

@@ -1,7 +1,5 @@
 """Commands that repair an unavailable group: `retry`, `skip` and `recover`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Explains a workflow run to an operator: its state, what it waits for, and its steps. Nothing is unpickled."""
 
-from __future__ import annotations
-
 import calendar
 import os
 import time

@@ -1,7 +1,5 @@
 """The `status` command."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable, Collection, Mapping
 from typing import Any

@@ -4,8 +4,6 @@ Ray, its C++ core and the user's modules print to standard output at any time, f
 all of that goes to standard error, and only `print_data` reaches the real standard output.
 """
 
-from __future__ import annotations
-
 import atexit
 import codecs
 import contextlib
@@ -61,7 +59,7 @@ def is_closed_pipe(error: OSError) -> bool:
 def _has_stdout_descriptor(stream: TextIO) -> bool:
     try:
         return stream.fileno() == STDOUT_DESCRIPTOR
-    except (AttributeError, OSError, ValueError):
+    except AttributeError, OSError, ValueError:
         return False
 
 

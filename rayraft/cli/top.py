@@ -1,7 +1,5 @@
 """The `top` command: a live terminal view of a group, or of all shards of an object."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The client's lifecycle: closing when unused, draining at exit, and handing back calls whose keys moved."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -1,7 +1,5 @@
 """Client settings."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields
 from numbers import Real
 from typing import TYPE_CHECKING

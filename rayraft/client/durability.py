@@ -1,7 +1,5 @@
 """Calls with ``durability="archive"``: a second client whose replies wait until the group has archived them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 

@@ -1,15 +1,13 @@
 """The interface through which a client reaches the nodes. Only its implementation depends on Ray."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
-from typing import Protocol, TypeAlias, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 from rayraft.errors import RayraftError
 from rayraft.machine.wire.spans import LeaderSteps
 from rayraft.raft.types import NodeId
 
-ReplyCallback: TypeAlias = Callable[[bytes | BaseException], None]
+type ReplyCallback = Callable[[bytes | BaseException], None]
 
 
 class PendingReply(Protocol):

@@ -9,8 +9,6 @@
 - A *waiting* method has a guard (``when=``), and its call waits until the guard lets it run.
 """
 
-from __future__ import annotations
-
 import itertools
 import sys
 import time
@@ -53,7 +51,7 @@ from rayraft.machine.streamed_queries import STREAMED_METHODS
 from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
 
 if TYPE_CHECKING:
-    from typing_extensions import Self
+    from typing import Self
 
     from rayraft.machine import typed
 
@@ -411,7 +409,7 @@ def accepts_keys(handle: Handle) -> bool:
             continue
         try:
             client.call(KEY_PROBE, shard._timeout_s, reads=None, owner=shard._access.owner)
-        except (BadCall, Elsewhere):
+        except BadCall, Elsewhere:
             return False
         client.accepts_keys = True
     return True

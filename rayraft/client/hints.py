@@ -1,7 +1,5 @@
 """Helpful errors for idioms that work with Ray, futures or plain objects but not with rayraft."""
 
-from __future__ import annotations
-
 import dis
 import signal
 import sys

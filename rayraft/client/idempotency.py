@@ -1,7 +1,5 @@
 """Attach an idempotency key to a command. `rayraft.machine.idempotency` is the group's side."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """The point through which calls to handles and primitives pass, so that a workflow can record them."""
 
-from __future__ import annotations
-
 import functools
 import sys
 from collections.abc import Callable, Iterator, Mapping

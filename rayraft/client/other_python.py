@@ -4,8 +4,6 @@ Functions and classes that are pickled by value contain bytecode, which neither 
 rejected before they are sent, and never unpickled when they arrive.
 """
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """`rayraft.iterate`: paginated iteration over the items of a `KeyValue`."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any
 

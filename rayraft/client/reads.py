@@ -1,7 +1,5 @@
 """Read consistency: how recent a query's state must be, and therefore which nodes can serve it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from rayraft.errors import BadConfiguration

@@ -3,8 +3,6 @@
 `rayraft.sharding.redirect` implements `Redirect`. None of this runs until the group rejects a call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 

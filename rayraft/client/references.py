@@ -1,7 +1,5 @@
 """What `rayraft.get` needs from Ray. `rayraft.ray.client.values` fills it in once the process has imported Ray."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

@@ -9,8 +9,6 @@ follows several packets as a *subscriber*, with a queue. One thread may receive 
 through the packet's ``reader``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading
@@ -631,7 +629,7 @@ class Result(DeclaredResult[Value], metaclass=UsageHintMeta):
         return f"<rayraft Result, {state}: {WAIT_HINT}>"
 
 
-def unlogged(result: Result[Value]) -> Result[Value]:
+def unlogged[Value](result: Result[Value]) -> Result[Value]:
     """Keep a call's error from being logged, because the caller handles or ignores it. Return the same result."""
     for part in result._parts():
         part._packet.mark_retrieved((part._position,))

@@ -1,7 +1,5 @@
 """Which workflow or step the calling code belongs to."""
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The result of ``.remote`` on a primitive, whose method may take several steps after its first call."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from asyncio import _get_running_loop as running_loop
@@ -69,7 +67,7 @@ class Undo:
     def result(self) -> None:
         """Return at once."""
 
-    def __await__(self) -> Generator[Any, None, None]:
+    def __await__(self) -> Generator[Any]:
         yield from ()
 
 

@@ -3,8 +3,6 @@
 A loop that calls `task_key` each time may repeat one command or send many. Only a key that is made once says which.
 """
 
-from __future__ import annotations
-
 import re
 from collections import OrderedDict
 from dataclasses import dataclass

@@ -1,12 +1,10 @@
 """The latency breakdown of one command, from the call until its caller has the result."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from rayraft.errors import BadConfiguration
 from rayraft.machine.wire.spans import FollowerSteps, LeaderSteps
@@ -75,7 +73,7 @@ class Trace:
         return f"{self.method} {1000 * self.total:.2f} ms{sent}: {steps}"
 
 
-TraceCallback: TypeAlias = Callable[[Trace], Any]
+type TraceCallback = Callable[[Trace], Any]
 
 
 def trace_callback(trace: Any) -> TraceCallback | None:

@@ -1,12 +1,10 @@
 """`rayraft.transaction`: optimistic transactions over a key-value store."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import time
 from collections.abc import Callable, Coroutine
-from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast
+from typing import Any, Concatenate, cast
 
 from rayraft.client.handle import Handle, key_of, keyed, supports, timeout_of
 from rayraft.client.interception import (
@@ -24,13 +22,11 @@ from rayraft.machine.calls import ttl_seconds
 from rayraft.util.backoff import Backoff
 from rayraft.util.parameters import Duration
 
-Arguments = ParamSpec("Arguments")
-Value = TypeVar("Value")
 INITIAL_BACKOFF, MAX_BACKOFF = 0.001, 0.2  # seconds before a retry; doubles each time
 _MISSING = object()
 
 
-class transaction(Generic[Arguments, Value]):
+class transaction[**Arguments, Value]:
     """Run a function over a `rayraft.KeyValue` as an atomic transaction.
 
     ```python

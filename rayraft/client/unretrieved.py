@@ -1,7 +1,5 @@
 """Log the errors of ``.remote`` calls that nobody retrieves, as Ray and asyncio do."""
 
-from __future__ import annotations
-
 import _thread
 import logging
 import threading
@@ -10,7 +8,6 @@ import weakref
 from collections import Counter, deque
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from typing import TypeAlias
 
 from rayraft.client.process.process_exit import ExitStage, call_at_exit
 from rayraft.machine.calls import ENVELOPES, Raised, decode_msgpack_call
@@ -27,7 +24,7 @@ POLL_SECONDS = 0.1
 FLUSH_WAIT_SECONDS = 2.0  # for a log handler that blocks in another thread
 
 # Returns the call at a position, encoded or by name, and its outcome.
-Lookup: TypeAlias = Callable[[int], tuple[bytes | str, object]]
+type Lookup = Callable[[int], tuple[bytes | str, object]]
 
 
 class ErrorTracker:

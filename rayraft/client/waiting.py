@@ -1,7 +1,5 @@
 """Write blocking logic once, as a generator, and run it in either a thread or a coroutine."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
@@ -13,7 +11,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator
 from concurrent.futures import Future, InvalidStateError
 from concurrent.futures import TimeoutError as FutureTimeout
 from contextvars import copy_context
-from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, cast, overload
+from typing import Any, Concatenate, Protocol, TypeVar, cast, overload
 
 from rayraft.client.guarded.cancellation import raise_postponed_cancellation
 from rayraft.client.hints import reject_await
@@ -21,8 +19,6 @@ from rayraft.client.process.interrupts import SafeCondition, wait_for
 from rayraft.client.scope import WORKFLOW_SCOPE, is_in_workflow_function
 from rayraft.client.started import RECEIVING_METHODS, StartedCall, finish_withdrawals
 
-Owner = TypeVar("Owner")
-Arguments = ParamSpec("Arguments")
 Value = TypeVar("Value")
 # Long enough for a leaderless group to elect a leader. A caller with a shorter timeout still waits this long for the
 # group's reply, because a missing reply would say nothing about the outcome.
@@ -194,7 +190,7 @@ def current_task_or_thread() -> object:
 WaitGenerator = Generator[Waitable, Any, Value]
 
 
-class sync_and_async(Generic[Owner, Arguments, Value]):
+class sync_and_async[Owner, **Arguments, Value]:
     """Turn a generator method that yields what it waits for into a method for both threads and coroutines.
 
     ``lock.acquire(...)`` blocks its thread, and ``await lock.acquire.remote(...)`` waits in a coroutine.
@@ -216,7 +212,7 @@ class sync_and_async(Generic[Owner, Arguments, Value]):
         )
 
 
-class SyncAndAsyncMethod(Generic[Arguments, Value]):
+class SyncAndAsyncMethod[**Arguments, Value]:
     """A bound `sync_and_async` method. Calling it blocks, and `remote` does not."""
 
     __slots__ = ("_name", "generator")
@@ -238,7 +234,7 @@ class SyncAndAsyncMethod(Generic[Arguments, Value]):
         return start_remote(self._steps(args, kwargs), self._name)
 
 
-def start_remote(steps: WaitGenerator[Value], method: str) -> Coroutine[Any, Any, Value]:
+def start_remote[Value](steps: WaitGenerator[Value], method: str) -> Coroutine[Any, Any, Value]:
     """Send a method's first call from this thread, so that it keeps its place among the caller's calls."""
     if is_in_workflow_function():
         return cast("Coroutine[Any, Any, Value]", WORKFLOW_SCOPE.get().start_remote(steps, method))
@@ -250,7 +246,7 @@ def start_remote(steps: WaitGenerator[Value], method: str) -> Coroutine[Any, Any
     return cast("Coroutine[Any, Any, Value]", StartedCall(method, remaining))
 
 
-def send_first_call(steps: WaitGenerator[Value]) -> Generator[Any, Any, Value]:
+def send_first_call[Value](steps: WaitGenerator[Value]) -> Generator[Any, Any, Value]:
     """Pause once when the first call has been sent, yielding its future, and then continue as ``steps`` would."""
     is_paused = False
     try:
@@ -277,7 +273,7 @@ def send_first_call(steps: WaitGenerator[Value]) -> Generator[Any, Any, Value]:
         raise
 
 
-def wait(generator: WaitGenerator[Value]) -> Value:
+def wait[Value](generator: WaitGenerator[Value]) -> Value:
     """Run the generator in this thread. Exceptions from waits, including Ctrl-C, are thrown into it."""
     finish_withdrawals()
     try:
@@ -294,7 +290,7 @@ def wait(generator: WaitGenerator[Value]) -> Value:
         return result
 
 
-async def wait_async(generator: WaitGenerator[Value]) -> Value:
+async def wait_async[Value](generator: WaitGenerator[Value]) -> Value:
     """Run the generator in this coroutine. Exceptions from waits, including cancellation, are thrown into it."""
     finish_withdrawals()
     try:

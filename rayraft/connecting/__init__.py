@@ -3,8 +3,6 @@
 Start with `connect`, below. `remote.py` builds the handle for a URL.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, overload
 
 from rayraft.client.config import ClientConfig, check_timeout

@@ -1,7 +1,5 @@
 """Handles that reach their object through a gateway. Stored pickles refer to the names in this module."""
 
-from __future__ import annotations
-
 import contextlib
 import pickle
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Barriers and countdown latches: `rayraft.Barrier` and `rayraft.Latch`."""
 
-from __future__ import annotations
-
 from threading import BrokenBarrierError
 
 from rayraft.client.handle import Handle

@@ -1,7 +1,5 @@
 """Check that a handle leads to a `rayraft.Coordinator` that has all the methods which this client calls."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rayraft.client.handle import Handle, add_methods, client_of, supports, supports_query, timeout_of

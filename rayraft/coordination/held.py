@@ -1,7 +1,5 @@
 """The base class for locks, jobs and runs that a process holds until it releases or loses them."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from functools import partial

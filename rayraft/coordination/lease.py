@@ -1,7 +1,5 @@
 """The process lease: how long this process can rely on the group considering it alive."""
 
-from __future__ import annotations
-
 from rayraft.client.process.interrupts import SafeCondition
 from rayraft.util.uptime import uptime
 

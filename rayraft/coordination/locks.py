@@ -1,7 +1,5 @@
 """`rayraft.Lock`, `rayraft.Semaphore` and `rayraft.Election`."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 

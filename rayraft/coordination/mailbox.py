@@ -1,7 +1,5 @@
 """Receives the coordinator's notifications that this process was granted, or has lost, a lock, job or run."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

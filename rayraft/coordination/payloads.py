@@ -1,7 +1,5 @@
 """Seals users' values so that the coordinator never unpickles them, and decodes those in a listing one by one."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Hashable, Iterable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The base class of coordination primitives, and validation of their common arguments."""
 
-from __future__ import annotations
-
 from typing import Any, ClassVar
 
 from rayraft.client.handle import Handle, key_of, provider_of, timeout_of

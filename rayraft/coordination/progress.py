@@ -1,7 +1,5 @@
 """`rayraft.Progress`: checkpoints a batch job so that it resumes where it stopped."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Hashable, Iterable
 from hashlib import blake2b

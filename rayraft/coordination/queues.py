@@ -1,7 +1,5 @@
 """`rayraft.Queue`: a durable job queue that redelivers a job when its worker dies."""
 
-from __future__ import annotations
-
 import contextlib
 import queue
 from collections.abc import Iterable, Sequence

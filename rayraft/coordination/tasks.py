@@ -1,7 +1,5 @@
 """The base of `rayraft.Queue` and `rayraft.Progress`: tasks that are acknowledged when their block exits."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import threading
@@ -9,7 +7,7 @@ import traceback
 from collections import deque
 from collections.abc import AsyncIterator, Iterable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from rayraft.client.handle import Handle, client_of, supports
 from rayraft.client.interception import recorded
@@ -109,10 +107,7 @@ class Task(Holding):
             await wait_async(self.finish_steps())
 
 
-TaskT = TypeVar("TaskT", bound=Task)
-
-
-class TaskSource(Primitive, Generic[TaskT]):
+class TaskSource[TaskT: Task](Primitive):
     """The base class of primitives that hand out tasks.
 
     A worker that takes tasks back to back needs only one request per task. If the worker asked for its current task

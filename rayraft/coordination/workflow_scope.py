@@ -3,8 +3,6 @@
 Locks and queues reach the workflow engine only through `RunRecorder`, because the engine is built on them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from collections.abc import Callable
@@ -16,7 +14,6 @@ from rayraft.coordination.held import Holding, HoldingRequest
 from rayraft.errors import BadCall
 
 HoldingT = TypeVar("HoldingT", bound=Holding)
-Function = TypeVar("Function", bound=Callable[..., Any])
 
 
 class StopExecution(BaseException):
@@ -80,7 +77,7 @@ def is_next_step_recorded() -> bool:
     return recorder is not None and recorder.is_next_step_recorded()
 
 
-def not_in_workflows(operation: Function) -> Function:
+def not_in_workflows[Function: Callable[..., Any]](operation: Function) -> Function:
     """Make a workflow function's call to an operation raise BadCall, because no history records it."""
 
     @functools.wraps(operation)

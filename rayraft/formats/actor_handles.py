@@ -1,7 +1,5 @@
 """Load the actor handles that older versions stored as Ray pickles them, wrapping each in a `Foreign`."""
 
-from __future__ import annotations
-
 import hashlib
 from types import MethodType
 from typing import Any

@@ -4,16 +4,14 @@ A word has no meaning outside its place: ``callers`` is a section, a scenario of
 may have given any of the names to a method or a YCSB workload. So the table says where each name is replaced.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import msgspec
 
 LAST_CONVERTED_FORMAT: Final = 2
-Renames: TypeAlias = Mapping[str, str]  # from the stored name to the current one
+type Renames = Mapping[str, str]  # from the stored name to the current one
 
 
 @dataclass(frozen=True, slots=True)

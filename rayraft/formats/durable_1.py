@@ -3,8 +3,6 @@
 Its state is always one pickle, which format 2 reads as it does a small state. The first commit converts the keys.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 

@@ -1,7 +1,5 @@
 """The class of a durable actor's state in format 1, which only the description of its owner names."""
 
-from __future__ import annotations
-
 import re
 
 

@@ -1,7 +1,5 @@
 """Load the bound methods of a durable actor that format 1 holds with a copy of their code."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -3,8 +3,6 @@
 They replay their logs with the class passed to `start`. Their identities at most describe the initial one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from rayraft.errors import BadConfiguration

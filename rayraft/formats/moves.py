@@ -4,8 +4,6 @@ Their logs must replay as they did, and a move that they began must finish, so t
 use `rayraft.machine.sharding.moves`.
 """
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial

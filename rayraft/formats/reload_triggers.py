@@ -5,8 +5,6 @@ Such an entry reloads the object only for attributes that its methods write. The
 do, so these answers must not change.
 """
 
-from __future__ import annotations
-
 import dis
 from collections import deque
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """How results are hashed in the checksums of entries before `RECOVERY_RULES`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any

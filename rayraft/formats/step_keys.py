@@ -1,7 +1,5 @@
 """The step keys of histories that have `FLAG_LEGACY_KEYS`."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar

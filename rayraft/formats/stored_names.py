@@ -8,9 +8,7 @@ The tables map stored names to current ones, relative to the package.
 """
 
 from importlib import import_module
-from typing import Any, TypeVar
-
-Named = TypeVar("Named")
+from typing import Any
 
 # Modules that have moved as a whole. What they define is hashed under the stored name.
 MOVED = {
@@ -362,7 +360,7 @@ def members_stored_in(package: str) -> dict[str, str]:
     return {name: current[0] for (module, name), current in _CURRENT_MEMBERS.items() if module == package}
 
 
-def pickled_under_stored_name(named: Named) -> Named:
+def pickled_under_stored_name[Named](named: Named) -> Named:
     """Keep pickling a class or function under its stored module, because readers match that name as text."""
     named.__module__ = _STORED_MODULES[named.__module__]
     import_module(named.__module__)  # cloudpickle pickles by value whatever belongs to no imported module

@@ -4,8 +4,6 @@ Such a command keeps its stray write, which is recorded so that `reshard` refuse
 only for a write to a `DiskDict` or a key that it appends to a dict.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from itertools import islice

@@ -1,7 +1,5 @@
 """TLS contexts for a gateway and its clients, and the certificate that a gateway creates if it is given none."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """A client process's connection to a gateway. All its handles with the same address and credentials share one."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import random

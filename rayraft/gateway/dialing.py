@@ -1,7 +1,5 @@
 """Find a working gateway among the addresses of a host name, and a token that it accepts."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

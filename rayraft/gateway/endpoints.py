@@ -1,7 +1,5 @@
 """Client endpoints that reach a group's nodes through a gateway."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial

@@ -11,8 +11,6 @@ Every message has a fixed length, and the token itself is never sent. Unlike on 
 a gateway has several keys, and must not give a stranger an HMAC to test guesses against.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hmac
 import ipaddress

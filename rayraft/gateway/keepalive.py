@@ -4,8 +4,6 @@ They start once `rayraft.this_process` has been called, and outlive the process'
 declare the process dead, delete its owned keys and call its `rayraft.on_process_exit` callbacks.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterable

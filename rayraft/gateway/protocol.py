@@ -4,17 +4,14 @@ A call to a node is a link's frame, with the node and its group in front of the 
 if the node is unreachable. A `Kind.CONTROL` frame holds one of the requests below, which the gateway answers itself.
 """
 
-from __future__ import annotations
-
 import struct
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from rayraft import errors
 from rayraft.raft.types import NodeId
 
-T = TypeVar("T")
 HEARTBEAT_SECONDS = 2.0
 ALL_SHARDS: Final = "#*"  # after a name in `Describe`: treat the object as sharded, even if it has one shard
 UNREACHABLE: Final = b""
@@ -81,7 +78,7 @@ class EnsureWorkers(msgspec.Struct, tag=True):
     modules: str | None
 
 
-ControlRequest: TypeAlias = Ping | Describe | ListNodes | GetStatus | EnsureWorkers
+ControlRequest = Ping | Describe | ListNodes | GetStatus | EnsureWorkers
 
 
 class Description(msgspec.Struct):
@@ -115,7 +112,7 @@ def encode_reply(outcome: Any) -> bytes:
     return msgspec.msgpack.encode(_ControlReply(msgspec.Raw(msgspec.msgpack.encode(outcome))))
 
 
-def decode_reply(answer: bytes | BaseException, result_type: type[T]) -> T | BaseException:
+def decode_reply[T](answer: bytes | BaseException, result_type: type[T]) -> T | BaseException:
     """Return the result, or the error from the gateway or the connection."""
     if isinstance(answer, BaseException):
         return answer

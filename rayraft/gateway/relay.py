@@ -1,7 +1,5 @@
 """Serve one authenticated client: forward its calls to the nodes, and answer its control requests."""
 
-from __future__ import annotations
-
 import logging
 import struct
 from collections.abc import Callable

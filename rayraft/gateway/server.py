@@ -1,7 +1,5 @@
 """The gateway's listener: accepts connections, authenticates them within limits, and keeps them alive."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os
@@ -85,7 +83,7 @@ class Gateway:
                 self._make_room()
                 sock, peer = self._listener.accept()
                 self._start_handshake(sock, peer[0])
-            except (BlockingIOError, ConnectionError):  # the client has left
+            except BlockingIOError, ConnectionError:  # the client has left
                 continue
             except (OSError, RuntimeError) as error:  # no descriptor or thread is available
                 self._warn(f"cannot accept a connection: {error}")

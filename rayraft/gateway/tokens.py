@@ -1,7 +1,5 @@
 """Tokens: the secrets that admit a client to a gateway. Only the key derived from a token is kept."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import os

@@ -1,7 +1,5 @@
 """A gateway's connections to the groups. They are a cache: all clients share them, and any call recreates them."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -1,7 +1,5 @@
 """Gateway URLs: ``rayraft://HOST:PORT/NAME``."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from typing import Final

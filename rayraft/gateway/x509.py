@@ -1,10 +1,8 @@
 """Create and read certificates. Only this module needs the `tls` extra, so import it after `require_tls_extra`."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Sequence
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple, cast
 
@@ -70,8 +68,8 @@ def create_identity(
         .issuer_name(issuer.certificate.subject if issuer else subject)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(datetime.fromtimestamp(validity.start, timezone.utc))
-        .not_valid_after(datetime.fromtimestamp(validity.end, timezone.utc))
+        .not_valid_before(datetime.fromtimestamp(validity.start, UTC))
+        .not_valid_after(datetime.fromtimestamp(validity.end, UTC))
         .add_extension(x509.BasicConstraints(ca=is_authority, path_length=None), critical=True)
         # Strict verification, which is Python's default from 3.13 on, requires both identifiers.
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)

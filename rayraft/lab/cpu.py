@@ -1,7 +1,5 @@
 """How the CPUs that this process may use spend their time."""
 
-from __future__ import annotations
-
 import math
 import os
 import sys

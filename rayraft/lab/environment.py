@@ -1,7 +1,5 @@
 """The hardware, versions and CPU priority that the results of a benchmark or chaos run depend on."""
 
-from __future__ import annotations
-
 import functools
 import os
 import platform
@@ -68,7 +66,7 @@ def git_commit() -> str:
     try:
         head = subprocess.run([*git, "rev-parse", "--short=12", "HEAD"], capture_output=True, text=True, timeout=10)
         changed = subprocess.run([*git, "status", "--porcelain", "-uno"], capture_output=True, text=True, timeout=10)
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return "unknown"
     return head.stdout.strip() + "+" * bool(changed.stdout.strip()) if head.returncode == 0 else "unknown"
 
@@ -77,5 +75,5 @@ def _cpu_model() -> str:
     try:
         with open("/proc/cpuinfo") as file:
             return next(line.partition(":")[2].strip() for line in file if line.startswith("model name"))
-    except (OSError, StopIteration):
+    except OSError, StopIteration:
         return platform.machine()

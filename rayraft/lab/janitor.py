@@ -4,8 +4,6 @@ The parent sends each chore before it creates the thing to remove, where it can.
 imports only the standard library.
 """
 
-from __future__ import annotations
-
 import contextlib
 import glob
 import json

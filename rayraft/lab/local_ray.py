@@ -1,7 +1,5 @@
 """Connect a lab tool to Ray, starting a local cluster if none is specified."""
 
-from __future__ import annotations
-
 import contextlib
 import glob
 import os

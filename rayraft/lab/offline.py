@@ -4,8 +4,6 @@ Even with usage statistics off, a Ray head queries the cloud metadata addresses 
 exists, and a head from `ray start` reports to Ray's usage server that they are off.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

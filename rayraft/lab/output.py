@@ -1,7 +1,5 @@
 """The directories that long runs write their results to."""
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The colors, figures and axes that all plots share."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, Literal

@@ -1,7 +1,5 @@
 """TCP ports for servers that must know their port before they start."""
 
-from __future__ import annotations
-
 import errno
 import random
 import socket

@@ -3,8 +3,6 @@
 Simulated machines run this file as a script, which must therefore import only the standard library.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import statistics

@@ -1,7 +1,5 @@
 """A real S3 server on loopback, for tests, benchmarks and chaos runs: SeaweedFS."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """A temporary object store for the archives of a benchmark or chaos run."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

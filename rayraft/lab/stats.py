@@ -1,7 +1,5 @@
 """Percentiles, gaps and throughput computed from raw samples. All times are in seconds."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Load certificate files for links and gateways, follow their renewals, and warn about their expiry."""
 
-from __future__ import annotations
-
 import functools
 import logging
 import os
@@ -10,19 +8,18 @@ import time
 from collections.abc import Callable, Hashable, Sequence
 from math import inf
 from pathlib import Path
-from typing import Final, Generic, NoReturn, TypeVar
+from typing import Final, NoReturn
 
 from rayraft.links.validity import Validity, format_time
 
 log = logging.getLogger("rayraft")
-T = TypeVar("T")
 RETRY_SECONDS = 1.0  # between attempts to load unusable files that have not changed: they may not be valid yet
 DAY_SECONDS: Final = 86_400
 EXPIRY_NOTICE_SECONDS: Final = 14 * DAY_SECONDS
 RENEWED_NOTICE_FRACTION: Final = 0.25  # of the lifetime; automatic renewals are usually due when a third is left
 
 
-class CertificateLoader(Generic[T]):
+class CertificateLoader[T]:
     """Builds a value from PEM files, and again when they change. Thread-safe: at worst, two threads both build it.
 
     Unusable files never replace usable ones, and are retried until they work.

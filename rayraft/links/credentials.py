@@ -1,7 +1,5 @@
 """The certificate, key and CA with which both ends of a link authenticate each other."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import ssl

@@ -4,8 +4,6 @@ The kernel closes a process's files when its last thread exits, and that thread 
 ms or more. A thread with a private descriptor table closes its files as soon as it exits.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import itertools

@@ -1,7 +1,5 @@
 """The file descriptor budget of a node's process. Storage and peers come first: RocksDB fails without descriptors."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import resource

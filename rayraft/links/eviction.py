@@ -4,8 +4,6 @@ Every process that has called an actor keeps a connection to it, even while it u
 evicted connection. A call in flight on that connection fails, and its client retries.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging
@@ -123,7 +121,7 @@ def _tcp_sockets(among: Collection[int] | None = None) -> Iterator[tuple[socket.
         try:
             if sock.proto == socket.IPPROTO_TCP:
                 yield sock, sock.getsockname()[1]
-        except (OSError, IndexError):  # closed or reused since
+        except OSError, IndexError:  # closed or reused since
             continue
         finally:
             sock.detach()

@@ -6,8 +6,6 @@ queue of frames of similar size. The receiver acknowledges pieces with their tot
 sender's *window* limits how many are unacknowledged. See `rayraft.links.pieces`.
 """
 
-from __future__ import annotations
-
 import enum
 import io
 import mmap
@@ -269,7 +267,7 @@ class TlsFrameReader(FrameReader):
         try:
             while sock.has_unread:  # type: ignore[union-attr]
                 frames += FrameReader.read(self, sock, scratch)
-        except (BlockingIOError, EOFError):  # the socket reports its end again
+        except BlockingIOError, EOFError:  # the socket reports its end again
             pass
         return frames
 

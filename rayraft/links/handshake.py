@@ -6,8 +6,6 @@ side's hello only after verifying that HMAC. The key itself is never sent, so bo
 With TLS, this handshake runs inside it, and the HMAC also covers the server's certificate (channel binding).
 """
 
-from __future__ import annotations
-
 import contextlib
 import hmac
 import logging
@@ -72,7 +70,7 @@ def accept_socket(listener: socket.socket, pause: Callable[[], None]) -> tuple[s
     """Return a new non-blocking connection and its host, if any. Call ``pause`` if retrying at once would spin."""
     try:
         sock, address = listener.accept()
-    except (BlockingIOError, ConnectionError):  # already closed
+    except BlockingIOError, ConnectionError:  # already closed
         return None
     except OSError as error:  # too many open files
         log.warning("cannot accept connections, trying again in %s s: %s", ACCEPT_PAUSE_SECONDS, error)

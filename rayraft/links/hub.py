@@ -5,8 +5,6 @@ handshake*, in which the other side proves that it has the key. With TLS, a sock
 the TLS handshake, which comes first.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -8,8 +8,6 @@ The `LinkThread` reads replies in the background, but on Linux a caller that blo
 of them. The `LinkThread` never stops watching, so a caller that runs a signal handler meanwhile holds up no reply.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import logging
@@ -20,7 +18,7 @@ import threading
 import time
 from collections.abc import Callable
 from math import inf
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from msgspec import Struct
 
@@ -33,7 +31,7 @@ from rayraft.util.locks import new_lock, new_rlock
 from rayraft.util.per_process import PerProcess, current_process, reset_after_fork
 
 log = logging.getLogger("rayraft")
-ReplyCallback: TypeAlias = Callable[[bytes | BaseException], None]
+type ReplyCallback = Callable[[bytes | BaseException], None]
 
 INLINE_READ_SECONDS = 0.1  # how long a caller reads its own reply. Afterwards it must check for cancellation.
 SMALL_READ_BYTES = 4096  # what a caller reads at first. A read that returns less has emptied the socket.

@@ -7,8 +7,6 @@ seconds' worth of pieces, and nothing could overtake those.
 Frames of similar size share a lane, in which they keep their order. The lanes take turns.
 """
 
-from __future__ import annotations
-
 import io
 import struct
 import time

@@ -1,7 +1,5 @@
 """Wait on many sockets at once, using epoll on Linux, select on Windows and poll elsewhere."""
 
-from __future__ import annotations
-
 import contextlib
 import select
 import socket

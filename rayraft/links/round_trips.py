@@ -1,7 +1,5 @@
 """Network round trips, as the kernel measures them and as one process reports them to another."""
 
-from __future__ import annotations
-
 import socket
 import struct
 import sys
@@ -35,7 +33,7 @@ def _tcp_info(sock: AnySocket, fields: struct.Struct) -> tuple[int, ...] | None:
         return None
     try:
         return fields.unpack(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, fields.size))
-    except (OSError, struct.error):  # closed, not TCP, or a kernel without these fields
+    except OSError, struct.error:  # closed, not TCP, or a kernel without these fields
         return None
 
 

@@ -4,14 +4,11 @@
 so the encryption is done by an `ssl.SSLObject` instead.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import ssl
 import time
 from collections.abc import Iterator, Sequence
-from typing import TypeAlias
 
 from rayraft.util.locks import new_lock
 
@@ -161,7 +158,7 @@ class TlsSocket:
         return bytes(buffer[: self.recv_into(buffer)])
 
 
-AnySocket: TypeAlias = socket.socket | TlsSocket
+type AnySocket = socket.socket | TlsSocket
 
 
 def _chunks(parts: Sequence[bytes | memoryview]) -> Iterator[bytes | memoryview]:

@@ -1,7 +1,5 @@
 """Accept connections and perform their TLS handshakes, which take too long for a hub's thread."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

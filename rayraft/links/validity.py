@@ -1,8 +1,6 @@
 """The period in which a certificate is valid."""
 
-from __future__ import annotations
-
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from math import inf
 from typing import NamedTuple
 
@@ -21,4 +19,4 @@ class Validity(NamedTuple):
 
 
 def format_time(seconds: float) -> str:
-    return f"{datetime.fromtimestamp(seconds, timezone.utc):%Y-%m-%d %H:%M:%S} UTC"
+    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d %H:%M:%S} UTC"

@@ -3,11 +3,9 @@
 It is stored with the sessions and not with the object, so a backup never carries it into another group.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Sequence
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -19,7 +17,7 @@ CONTROL_METHOD: Final = "__rayraft_archive__"  # lets tools that list an entry's
 MAX_BRANCH_POINTS: Final = 100
 
 # The index of a term's first entry or first command, and a checksum of that entry and all earlier branch points.
-BranchPoint: TypeAlias = tuple[int, int]
+type BranchPoint = tuple[int, int]
 
 
 class ArchiveSettings(msgspec.Struct, frozen=True):
@@ -59,7 +57,7 @@ class Fence(msgspec.Struct, frozen=True, tag=True):
     reason: str
 
 
-Control: TypeAlias = Attach | RecordProgress | Fence
+Control = Attach | RecordProgress | Fence
 _control_decoder: msgspec.json.Decoder[Control] = msgspec.json.Decoder(Control)
 
 

@@ -10,8 +10,6 @@ is a call that encloses another, to add an idempotency key or a fencing token. A
 by value, with its code, instead of by name.
 """
 
-from __future__ import annotations
-
 import io
 import logging
 import pickle
@@ -316,7 +314,7 @@ def encode_call(
             check_size(size)
         try:
             return _encode_msgpack((method, *args))
-        except (OverflowError, UnicodeEncodeError):  # only pickle handles ints over 64 bits and lone surrogates
+        except OverflowError, UnicodeEncodeError:  # only pickle handles ints over 64 bits and lone surrogates
             return _encode_msgpack(pickle.dumps((method, args, kwargs), PICKLE_PROTOCOL))
         except msgspec.EncodeError as error:
             raise BadCall(
@@ -482,7 +480,7 @@ def encode_results(results: list[Any]) -> bytes:
     """
     try:
         return _encode_msgpack(results)
-    except (TypeError, OverflowError, UnicodeEncodeError, msgspec.EncodeError):  # `Pickled`, `Raised`, or over 4 GiB
+    except TypeError, OverflowError, UnicodeEncodeError, msgspec.EncodeError:  # `Pickled`, `Raised`, or over 4 GiB
         last = results[-1]
         ends_with_large_pickle = type(last) is Pickled and len(last.data) > LARGE_BYTES
         if not ends_with_large_pickle:

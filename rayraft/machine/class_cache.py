@@ -3,17 +3,12 @@
 Each execution of a workflow has its own copies of its script's classes, and their methods refer to its globals.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import wraps
-from typing import TypeVar
 from weakref import ref
 
-T = TypeVar("T")
 
-
-def cache_per_class(function: Callable[[type], T]) -> Callable[[type], T]:
+def cache_per_class[T](function: Callable[[type], T]) -> Callable[[type], T]:
     """Cache a function's result for as long as the class exists. The result must not refer to the class."""
     entries: dict[int, tuple[T, ref[type]]] = {}  # by ID, because a metaclass can make a class unhashable
 

@@ -1,7 +1,5 @@
 """Evaluate the guards of waiting methods: on every replica before a command, and on the leader for those who wait."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple

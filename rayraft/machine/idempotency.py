@@ -1,7 +1,5 @@
 """The idempotency keys that a group has seen, each with the outcome of its command. They are replicated state."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import struct

@@ -1,7 +1,5 @@
 """Hold the replicated object and its class, and replace either of them."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import nullcontext, suppress

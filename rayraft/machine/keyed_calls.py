@@ -1,7 +1,5 @@
 """Run a command unless the group has seen its idempotency key."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from contextlib import suppress
@@ -77,7 +75,7 @@ class KeyedCalls:
                 return outcome
             self._instance.rows.store_open_values()
             outcome = self._freeze(outcome)
-        except (ClassNotLoadable, RowFault, RollbackFailed):  # these stop the node
+        except ClassNotLoadable, RowFault, RollbackFailed:  # these stop the node
             raise
         except BaseException as error:
             traceback = error.__traceback__  # `Raised.of` clears it

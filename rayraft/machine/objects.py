@@ -1,7 +1,5 @@
 """Run an instance of a user's plain class as a state machine."""
 
-from __future__ import annotations
-
 import pickle
 import threading
 from collections.abc import Callable, Iterable, Sequence
@@ -525,7 +523,7 @@ class ObjectMachine:
                     results.append(result)
                 else:
                     results.append(keep(result))
-            except (RowFault, RollbackFailed):  # the state is unreliable
+            except RowFault, RollbackFailed:  # the state is unreliable
                 raise
             except QueryDeclined:
                 break

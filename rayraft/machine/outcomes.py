@@ -1,7 +1,5 @@
 """What the commands of a log entry did, in the form that the log records to check a later replay."""
 
-from __future__ import annotations
-
 import zlib
 from operator import itemgetter
 from typing import Any

@@ -7,8 +7,6 @@ A paused run is suspended without a deadline and ignores messages. Its list of s
 by the wall-clock time at which it was due, if any.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final

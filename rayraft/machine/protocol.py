@@ -1,7 +1,5 @@
 """The interface between a node and its replicated state. `ReplicatedMachine` implements it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, BinaryIO, NamedTuple, Protocol
 

@@ -1,7 +1,5 @@
 """Apply the log to a state machine and its client sessions."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import struct

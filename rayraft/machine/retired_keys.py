@@ -3,8 +3,6 @@
 The stored source of `Coordinator` imports `RetiredKeys` for the IDs of jobs, so its behavior must never change.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from bisect import bisect_right

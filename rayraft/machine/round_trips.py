@@ -1,7 +1,5 @@
 """Load a copy of the state beside the live one, to observe what a restart or a rollback would make of it."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

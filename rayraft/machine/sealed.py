@@ -3,8 +3,6 @@
 Nodes need no class, module or Ray cluster to hold a sealed value, so commands cannot depend on these.
 """
 
-from __future__ import annotations
-
 import io
 import pickle
 import struct

@@ -3,8 +3,6 @@
 The session table is replicated state: it is the same on every replica at a given index, and snapshots include it.
 """
 
-from __future__ import annotations
-
 import hashlib
 from heapq import heapify, heappop, heappush, heapreplace
 

@@ -3,8 +3,6 @@
 The stream holds up to three pickles: `SavedRows` if there are rows, `Upgraded` after an upgrade, and the state.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import os
@@ -83,7 +81,7 @@ class Snapshots:
             state, class_attributes = object_state(instance.obj), instance.changed_variables()
             saved = WithClassState(class_attributes, state) if class_attributes else state
             losses = dump(instance.services.wrap_for_snapshot(saved), stream, [instance.obj])
-        except (OSError, RayraftError, MemoryError):  # caused by the disk or memory, not by the state
+        except OSError, RayraftError, MemoryError:  # caused by the disk or memory, not by the state
             raise
         except Exception as error:
             if is_recursion_error(error) and not has_deep_stack():  # the caller retries in `with_deep_stack`
@@ -128,7 +126,7 @@ class Snapshots:
             if has_variables:
                 lasting += found - losses_in(instance.obj)
             return describe_losses(lasting, instance.cls)
-        except (StorageError, MemoryError):
+        except StorageError, MemoryError:
             raise
         except Exception as error:
             return explain_unpickle_error(instance.cls, error)
@@ -150,7 +148,7 @@ class Snapshots:
                 while isinstance(saved, (SavedRows, Upgraded)):  # the live instance already has what these say
                     saved = owner.load(load_with_class_mapping, stream, instance.loaded_class.names)
                 owner.build(_without_wrappers(saved))
-        except (StorageError, MemoryError):
+        except StorageError, MemoryError:
             raise
         except Exception as error:
             raise StateNotPreserved(explain_unpickle_error(instance.cls, error)) from error

@@ -8,8 +8,6 @@ client then sends that query in the ordinary way, and the remaining calls after 
 queries, so replays depend on every rule and number here.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Run the calls that `rayraft.after` has scheduled. The leader logs a command for each one that is due."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from functools import partial
@@ -57,7 +55,7 @@ class TimerCalls:
                     self._run_scheduled(name, partial(method, *args, **kwargs))
             finally:
                 instance.rows.store_open_values()
-        except (ClassNotLoadable, RowFault, RollbackFailed):
+        except ClassNotLoadable, RowFault, RollbackFailed:
             raise
         except BaseException as error:
             self._on_error(error)

@@ -4,8 +4,6 @@ The decorators lie below the client, so the type that ``remote`` returns is decl
 inherits it. `rayraft.ray.typed_handles` adds the members of a handle.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, overload
 
 Parameters = ParamSpec("Parameters")

@@ -1,7 +1,5 @@
 """Upgrade the class of the replicated object: the logged command, and the dry run that precedes it."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from contextlib import suppress
@@ -265,7 +263,7 @@ def _check_losses(new: Any, old_losses: LossCounts, rows: RowStore) -> None:
     refusal = f"the state cannot be migrated to {cls.__name__}, so nothing was changed"
     try:
         lasting = lasting_losses(new, Services(rows))
-    except (MemoryError, StorageError):
+    except MemoryError, StorageError:
         raise
     except Exception as error:
         raise UpgradeFailed(f"{refusal}: {explain_unpickle_error(cls, error)}") from error

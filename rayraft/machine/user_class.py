@@ -1,7 +1,5 @@
 """Validate and unwrap the class that a user passes for a group."""
 
-from __future__ import annotations
-
 import inspect
 from typing import Any
 

@@ -4,8 +4,6 @@ A forked child has only the thread that forked. Whatever another thread was buil
 its locks stay held.
 """
 
-from __future__ import annotations
-
 import threading
 
 _running_calls: set[UserCall] = set()

@@ -6,8 +6,6 @@ A fast failover is the short period after a report that the leader has crashed. 
 short intervals, and offer pre-votes without being asked (`failover`). A log's tail is its last index and term.
 """
 
-from __future__ import annotations
-
 import random
 from typing import TYPE_CHECKING
 

@@ -12,8 +12,6 @@ is not disruptive at that point, so they do not wait for the election timeout:
 Only `Elections` grants and counts votes. The shortcuts affect only pre-votes, timers and hints.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from rayraft.raft.lease import NEVER

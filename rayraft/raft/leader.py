@@ -19,8 +19,6 @@ Terms beyond the paper:
 A deadline of `FOREVER` means that nothing is scheduled.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import count, repeat

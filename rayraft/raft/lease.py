@@ -5,8 +5,6 @@ stamp (``echo``). Each side therefore has a lower bound, on its own clock, for w
 are never compared with each other. Only their rates matter, and `RaftConfig.max_clock_drift` bounds the difference.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from rayraft.raft.quorum import committed_index

@@ -1,7 +1,5 @@
 """The algorithm's view of the log: a stored prefix that is read on demand, and a bounded tail in memory."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from typing import Protocol

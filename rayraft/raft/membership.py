@@ -18,8 +18,6 @@ Invariants of a configuration (`check` verifies them, and every function here pr
 8. A configuration that has members has voters.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable, Sequence, Set
 

@@ -4,8 +4,6 @@ The design of the progress tracking (the probe, replicate and snapshot states, a
 comes from etcd-io/raft.
 """
 
-from __future__ import annotations
-
 import enum
 from collections import deque
 from dataclasses import dataclass, field

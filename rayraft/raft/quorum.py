@@ -14,12 +14,10 @@ functions run for every response, so they allocate as little as possible.
 IDs must be unique within a half, which `membership` guarantees.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Collection, Mapping
 from itertools import repeat
-from typing import Final, TypeVar
+from typing import Final
 
 from rayraft.raft.types import Configuration, NodeId
 
@@ -40,10 +38,7 @@ def majority(n: int) -> int:
     return n // 2 + 1
 
 
-Number = TypeVar("Number", int, float)
-
-
-def committed_index(configuration: Configuration, match: Mapping[NodeId, Number]) -> Number:
+def committed_index[Number: (int, float)](configuration: Configuration, match: Mapping[NodeId, Number]) -> Number:
     """Return the highest index that a quorum has stored, or ``UNBOUNDED_INDEX`` if there are no voters.
 
     ``match`` maps each node to its match index, and a missing node counts as 0. The values may also be read rounds or

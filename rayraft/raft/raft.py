@@ -15,8 +15,6 @@ Terms beyond the paper:
   the peer's message was sent after that reading (`lease`).
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Collection, Mapping, Sequence

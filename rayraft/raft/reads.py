@@ -4,8 +4,6 @@ A read is safe at the leader's commit index once a quorum has confirmed the lead
 Reads that arrive together share one confirmation round.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any
 

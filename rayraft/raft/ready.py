@@ -3,8 +3,6 @@
 The design of the ready/advance loop, which leaves all I/O to the caller, comes from etcd-io/raft.
 """
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass
 from typing import Any, Protocol

@@ -12,8 +12,6 @@ that position, such as the no-op of a new leader, releases the hold.
                        ^ every node applies this as the repair specifies
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

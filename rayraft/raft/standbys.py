@@ -5,8 +5,6 @@ One message costs more CPU time than a hundred entries. Entries for a standby th
 respond within the same delay.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from operator import itemgetter
 from typing import TYPE_CHECKING

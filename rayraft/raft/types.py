@@ -4,16 +4,13 @@ Every record is an immutable, slotted ``msgspec.Struct``. With ``array_like``, f
 and an integer tag identifies a message's type on the wire. Indexes and terms start at 1, and 0 means "none".
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Sequence
 from operator import attrgetter
-from typing import TypeAlias
 
 import msgspec
 
-NodeId: TypeAlias = int
+NodeId = int
 NO_NODE: NodeId = 0
 NO_INDEX = 0
 NO_TERM = 0
@@ -285,7 +282,7 @@ class Extension(Message, frozen=True, array_like=True, tag=17):
     payload: bytes = b""
 
 
-AnyMessage: TypeAlias = (
+AnyMessage = (
     RequestVote
     | VoteResponse
     | AppendEntries

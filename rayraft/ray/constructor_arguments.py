@@ -3,8 +3,6 @@
 The sandbox uses this module too, so it must not import Ray.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping, Sequence
 from typing import Any

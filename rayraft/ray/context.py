@@ -1,7 +1,5 @@
 """Track whether this process can call Ray."""
 
-from __future__ import annotations
-
 import socket
 
 import ray

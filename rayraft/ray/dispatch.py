@@ -1,7 +1,5 @@
 """Call a node operation that is not a method of the frozen actor class."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from rayraft.ray.process.hosting.handle import HostedNode

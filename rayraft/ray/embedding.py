@@ -1,7 +1,5 @@
 """Connect to Ray from inside an application, and restore the process-wide state that Ray changes."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import faulthandler

@@ -1,7 +1,5 @@
 """`as_actor`: a stateless Ray actor that forwards its calls to a replicated object."""
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

@@ -1,7 +1,5 @@
 """In the process of `as_actor`, whose calls have no timeout: report why they wait, and end those that never can."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Iterable

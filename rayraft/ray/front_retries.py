@@ -1,7 +1,5 @@
 """Ray's retries of a call through `as_actor`: which calls have them, and which of them run the command again."""
 
-from __future__ import annotations
-
 import threading
 from enum import Enum
 from typing import Any

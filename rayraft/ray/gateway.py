@@ -1,7 +1,5 @@
 """The Ray side of a gateway: finding its groups, and running it as a detached actor."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import pickle

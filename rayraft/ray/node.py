@@ -1,7 +1,5 @@
 """The node actor: a frozen facade over `rayraft.ray.process.service.NodeService`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, TypeVar
 

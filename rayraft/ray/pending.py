@@ -4,15 +4,13 @@ A thread that waits inside Ray gets the reply 0.1 ms sooner than one that a Ray 
 call's latency. Calls through Ray Client use `RayClientConnection.call` instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import Any, TypeAlias
+from typing import Any
 
 import ray
 from ray.exceptions import GetTimeoutError
 
-OnReply: TypeAlias = Callable[[Any], None]  # receives the reply or the error
+type OnReply = Callable[[Any], None]  # receives the reply or the error
 
 # After this long, a Ray thread takes over, because a thread that is blocked in Ray cannot react to anything else.
 MAX_BLOCKING_WAIT_SECONDS = 0.02

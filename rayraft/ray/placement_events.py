@@ -5,8 +5,6 @@ the previous condition, so observers that look at different times agree on it, a
 is read from the text, so a change of wording must keep `_SUBJECT` matching the events of all versions.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable, Iterator, Mapping

@@ -4,8 +4,6 @@ An API that this version of Ray lacks raises `UnsupportedRay`. A state in which 
 connection to Ray, is tested for explicitly.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
@@ -16,7 +14,7 @@ import sys
 import time
 from collections.abc import Callable, Mapping
 from importlib.util import find_spec
-from typing import Any, BinaryIO, ParamSpec, TypeVar
+from typing import Any, BinaryIO, ParamSpec
 
 import ray
 
@@ -25,7 +23,6 @@ from rayraft.util.locks import new_rlock
 
 log = logging.getLogger("rayraft")
 Arguments = ParamSpec("Arguments")
-T = TypeVar("T")
 
 CLIENT_WORKER_MODULE = "ray.util.client.worker"  # Ray imports it when it first opens a Ray Client connection
 CLIENT_SERVER_MODULE = "ray.util.client.server"  # only benchmarked, and reported as failed if it does not start
@@ -45,7 +42,7 @@ class _NotConnected(Exception):
     """This process has no connection to Ray."""
 
 
-def _private_api(function: Callable[Arguments, T]) -> Callable[Arguments, T]:
+def _private_api[**Arguments, T](function: Callable[Arguments, T]) -> Callable[Arguments, T]:
     """Make ``function`` report a change in Ray's API as UnsupportedRay."""
 
     @functools.wraps(function)
@@ -61,7 +58,7 @@ def _private_api(function: Callable[Arguments, T]) -> Callable[Arguments, T]:
     return checked
 
 
-def _if_head_fails(default: T) -> Callable[[Callable[Arguments, T]], Callable[Arguments, T]]:
+def _if_head_fails[T](default: T) -> Callable[[Callable[Arguments, T]], Callable[Arguments, T]]:
     """Make a function return ``default`` if the head does not answer, which Ray reports with many different errors."""
 
     def decorate(function: Callable[Arguments, T]) -> Callable[Arguments, T]:
@@ -589,7 +586,7 @@ class ClientWorker:
 
 
 @_private_api
-def attach_to_client_worker(create: Callable[[ClientWorker], T]) -> T | None:
+def attach_to_client_worker[T](create: Callable[[ClientWorker], T]) -> T | None:
     """Return the object that belongs to this thread's connection, if there is one. The first call creates it."""
     context = ray.util.client.ray.get_context()
     if (worker := context.client_worker) is None:

@@ -1,9 +1,7 @@
 """Summarize the reports of a group's nodes. This module needs no Ray, so it also serves clients of a gateway."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from rayraft.errors import RayraftError, WrongDirectory
 from rayraft.machine.sharding.reshard_request import ReshardRequest, decode_request
@@ -15,7 +13,7 @@ from rayraft.replica import ReplicaStatus
 if TYPE_CHECKING:
     from rayraft.ray.discovery.registry import GroupRecord
 
-Reports: TypeAlias = Mapping[NodeId, NodeReport | Exception]
+type Reports = Mapping[NodeId, NodeReport | Exception]
 # Identifies a `slow_command_error`, which has no class of its own.
 SLOW_COMMAND_TEXT = "has been running for at least"
 

@@ -1,7 +1,5 @@
 """Select and connect to the Ray cluster for `start`, `connect`, a CLI command or a benchmark."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

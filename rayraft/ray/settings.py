@@ -1,7 +1,5 @@
 """Group settings."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, get_args
 

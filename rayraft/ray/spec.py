@@ -1,7 +1,5 @@
 """The spec that a node starts from, and the status that it reports."""
 
-from __future__ import annotations
-
 import enum
 import sys
 from collections.abc import Mapping

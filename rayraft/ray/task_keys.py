@@ -1,7 +1,5 @@
 """Idempotency keys for Ray tasks. Ray keeps a task's ID in a retry, but every new cluster issues the same IDs again."""
 
-from __future__ import annotations
-
 import hashlib
 from functools import cache
 

@@ -7,8 +7,6 @@ Python has no intersection types, so a handle cannot be declared as both the use
 the members of a handle by inheriting from `Replicated`, which is empty at run time.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 __all__ = ["Coordinator", "DiskKeyValue", "Handle", "KeyValue", "Replicated", "Result"]

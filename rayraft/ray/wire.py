@@ -20,8 +20,6 @@ The following encodings reuse a slot that means something else. Peers of protoco
 | A method named ``#cluster`` | The cluster ID | `rayraft.ray.admin.cluster` |
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import msgspec

@@ -3,10 +3,7 @@
 Each request gets its reply once it has completed or failed.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import TypeAlias
 
 import msgspec
 
@@ -84,8 +81,8 @@ class ReleaseHold(msgspec.Struct, frozen=True, tag=8):
     hold_index: int
 
 
-HoldRequest: TypeAlias = PlaceHold | CommitRepair | ReleaseHold
-AdminRequest: TypeAlias = ChangeMembers | PreferLeaders | TransferLeadership | TryAgain | HoldRequest
+HoldRequest = PlaceHold | CommitRepair | ReleaseHold
+AdminRequest = ChangeMembers | PreferLeaders | TransferLeadership | TryAgain | HoldRequest
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[AdminRequest] = msgspec.msgpack.Decoder(AdminRequest)
@@ -124,7 +121,7 @@ class AdminRequestHandler:
             index = self._start_request(request)
         except NotLeader as error:
             answer(not_leader_reply(error.leader, raft.term))
-        except (ChangePending, TransferInProgress):
+        except ChangePending, TransferInProgress:
             answer(reply(Status.BUSY))
         except (ProposalRefused, msgspec.DecodeError) as error:
             answer(reply(Status.REFUSED, str(error).encode()))

@@ -4,11 +4,8 @@ A client numbers the requests of its *session* consecutively. A request's *key* 
 has the same key. A BUSY reply tells the client to retry.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterator
-from typing import TypeAlias
 
 from rayraft.machine.sessions import SessionTable
 from rayraft.machine.wire.requests import (
@@ -22,7 +19,7 @@ from rayraft.machine.wire.requests import (
     request_header,
 )
 
-ReplyCallback: TypeAlias = Callable[[bytes], None]
+type ReplyCallback = Callable[[bytes], None]
 
 
 class Admission:

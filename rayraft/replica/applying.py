@@ -8,11 +8,9 @@
   held entry.
 """
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Callable
-from typing import BinaryIO, TypeAlias
+from typing import BinaryIO
 
 from rayraft.machine.protocol import StateMachine
 from rayraft.machine.sharding.isolation.refusals import StrayCommand
@@ -28,7 +26,7 @@ from rayraft.replica.keepalive import Keepalive
 from rayraft.replica.status import RepairKey, Stuck, repair_key
 from rayraft.storage.crash_marker import CrashMarker
 
-Replies: TypeAlias = list[tuple[RequestKey, bytes]]
+type Replies = list[tuple[RequestKey, bytes]]
 
 _DIGEST_ENTRY_KIND = EntryKind.DIGEST  # an enum member lookup costs a function call in Python 3.11
 MAX_CRASHES_PER_ENTRY = 3  # process crashes allowed per entry; the second one identifies the poison call

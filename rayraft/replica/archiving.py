@@ -1,7 +1,5 @@
 """A node's side of archiving: it feeds `rayraft.archive.upload.writer`, and holds replies until they are archived."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import lru_cache, partial

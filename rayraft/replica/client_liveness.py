@@ -1,7 +1,5 @@
 """The leader's liveness tracking for client processes that have a `rayraft.on_process_exit` callback."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable
 
 LEASE_FRACTION_OF_TIMEOUT = 0.9  # fraction of the timeout that a process may rely on; the rest allows for clock drift

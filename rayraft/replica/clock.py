@@ -1,7 +1,5 @@
 """The clock that the parts of a replica share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

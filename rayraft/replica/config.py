@@ -1,15 +1,13 @@
 """The settings of one node."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from rayraft.errors import BadConfiguration
 from rayraft.raft.ready import RaftConfig
 from rayraft.versions import between_versions
 
-ReplayCheckLevel: TypeAlias = Literal["strict", "outcomes", "off"]
+ReplayCheckLevel = Literal["strict", "outcomes", "off"]
 
 
 @between_versions

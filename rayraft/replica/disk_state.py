@@ -1,7 +1,5 @@
 """A node's care for its DiskDicts: load them with a snapshot, apply backpressure, and stop at a fault."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from rayraft.machine.disk.rows import MAX_BUFFER_BYTES, RowStore

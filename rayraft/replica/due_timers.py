@@ -1,7 +1,5 @@
 """Proposes the calls scheduled with `rayraft.after` and `rayraft.on_process_exit` when they fall due."""
 
-from __future__ import annotations
-
 from rayraft.machine.api.timers import Timers
 from rayraft.machine.disk.rows import RowFault
 from rayraft.machine.protocol import StateMachine

@@ -1,7 +1,5 @@
 """Splitting a large request into small entries, so that no write, message or turn grows with its size."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import cast
 

@@ -8,8 +8,6 @@ second part is *collecting*. A hold ends when the requests are *released* as the
 have a `Collector`, and the two are *siblings*.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 
 from rayraft.raft.raft import Raft

@@ -1,7 +1,5 @@
 """Latency histograms for a replica. They are cheap enough to update on every operation."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Sequence

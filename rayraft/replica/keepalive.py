@@ -1,7 +1,5 @@
 """Keeping the leader in place during work that cannot be split into turns: a large command, result or message."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, TypeVar
 

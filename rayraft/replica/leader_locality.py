@@ -7,13 +7,11 @@ every node, and estimates the network time of the same requests under each other
 This is only an optimization. It uses the ordinary leadership transfer, so a wrong estimate costs time but never data.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from math import inf
-from typing import NamedTuple, Protocol, TypeAlias
+from typing import NamedTuple, Protocol
 
 from rayraft.raft.quorum import majority
 from rayraft.raft.raft import Raft
@@ -28,7 +26,7 @@ MAX_TIME_RATIO, MIN_SAVING_SECONDS = 0.75, 0.0005  # a clearly faster request me
 MAX_SURVEYED_CALLERS = 64  # more callers are sampled
 MIN_COOLDOWN_SECONDS, MAX_COOLDOWN_SECONDS = 60.0, 960.0
 
-RoundTrips: TypeAlias = Mapping[NodeId, float]  # in seconds, from one process to each node that it has a link to
+type RoundTrips = Mapping[NodeId, float]  # in seconds, from one process to each node that it has a link to
 
 
 class SurveyedLink(Protocol):

@@ -1,7 +1,5 @@
 """Syncs the log in the background when an inline sync would hold up heartbeats and reads."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from rayraft.raft.raft import Raft

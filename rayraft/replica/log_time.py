@@ -5,8 +5,6 @@ of the semantics that its commands run under, which every member must support. T
 to the *built-in* classes that come with rayraft.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 

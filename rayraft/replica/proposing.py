@@ -4,8 +4,6 @@ A queued request passes through `Admission`, which orders and deduplicates it. T
 several entries. `TurnOrder` keeps the callers that wait for a guard (``when=``) in the order of their turns.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 

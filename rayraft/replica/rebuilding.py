@@ -1,7 +1,5 @@
 """Going back to an earlier state of this node, by loading its snapshot and replaying its log."""
 
-from __future__ import annotations
-
 from rayraft.machine.protocol import StateMachine
 from rayraft.raft.raft import Raft
 from rayraft.raft.types import NO_NODE

@@ -12,8 +12,6 @@ calls `turn` to run one event-loop iteration. The same code runs in a Ray actor 
 - The *archive* is the group's copy of its log and snapshots outside the cluster (`rayraft.replica.archiving`).
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Collection, Hashable
 from typing import Any, Protocol

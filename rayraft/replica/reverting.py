@@ -1,7 +1,5 @@
 """Reverting a command that a shard has refused halfway (`rayraft.machine.sharding.isolation`)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

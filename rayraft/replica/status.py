@@ -1,10 +1,7 @@
 """The status that one node reports."""
 
-from __future__ import annotations
-
 import zlib
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from rayraft.archive.upload.source import ArchiveStatus
 from rayraft.machine.wire.spans import LeaderSteps
@@ -13,7 +10,7 @@ from rayraft.raft.types import Configuration, NodeId
 from rayraft.replica.faults.divergence import Divergence
 from rayraft.versions import between_versions
 
-RepairKey: TypeAlias = tuple[int, tuple[int, int] | None, int]
+type RepairKey = tuple[int, tuple[int, int] | None, int]
 
 
 def repair_key(repair: Repair) -> RepairKey:

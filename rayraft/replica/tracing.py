@@ -1,7 +1,5 @@
 """Measures the latency spans of individual requests, on the leader and on the followers that store them."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial

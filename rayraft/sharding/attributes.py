@@ -1,10 +1,7 @@
 """The steps of a reshard that deal with the class and the unpartitioned attributes of added and removed shards."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter
-from typing import TypeAlias
 
 import msgspec
 from msgspec.structs import replace
@@ -24,7 +21,7 @@ from rayraft.machine.sharding.attributes.drafts import RETRY_ADVICE, Draft, merg
 from rayraft.machine.sharding.routing_table import Move, Table
 from rayraft.sharding.operations import Concurrently, ShardCommand, Steps
 
-Stage: TypeAlias = Callable[[bytes], Steps[tuple[int, bytes]]]  # `stage_fragments` for the receiving shard
+type Stage = Callable[[bytes], Steps[tuple[int, bytes]]]  # `stage_fragments` for the receiving shard
 
 
 def survey_shards(shards: Iterable[int]) -> Steps[list[AttributeSurvey]]:

@@ -4,8 +4,6 @@ The client first logs a hold in the first shard, which grants it only while the 
 unsettles the table in the same log, and moves no key until the holds are released or have expired.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

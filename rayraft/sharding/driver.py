@@ -1,7 +1,5 @@
 """Carry out a `ReshardRequest` under its lease. The supervisor does this, or the caller if there is none."""
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 import threading

@@ -1,7 +1,5 @@
 """The handle for a sharded object, which routes each call to the shards that own its keys."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

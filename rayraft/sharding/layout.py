@@ -1,7 +1,5 @@
 """Where the shards of an object live: their group names, data directories and archive URLs."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from functools import lru_cache

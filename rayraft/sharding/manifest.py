@@ -1,10 +1,8 @@
 """The steps that read and change an object's manifest, and that give one to stored objects that lack it."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from msgspec import structs
 
@@ -14,7 +12,7 @@ from rayraft.machine.sharding.manifest import ObjectManifest, Phase, decode_mani
 from rayraft.machine.sharding.routing_table import decode_table
 from rayraft.sharding.operations import Plan, ShardCommand
 
-NewId: TypeAlias = Callable[[], str]
+type NewId = Callable[[], str]
 
 
 class ShardIdentity(NamedTuple):

@@ -1,9 +1,7 @@
 """The actions that a plan yields, for an operator's client, a supervisor or the simulator to execute."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from rayraft.errors import RayraftError
 
@@ -35,12 +33,12 @@ class Pause(NamedTuple):
     seconds: float
 
 
-Operation: TypeAlias = ShardCommand | Concurrently | StartShards | Pause
-Steps: TypeAlias = Generator[Operation, Any, Value]
-Plan: TypeAlias = Generator[Any, Any, Value]  # may also yield operations that other modules define
+type Operation = ShardCommand | Concurrently | StartShards | Pause
+type Steps[Value] = Generator[Operation, Any, Value]
+type Plan[Value] = Generator[Any, Any, Value]  # may also yield operations that other modules define
 
 
-def run_plan(plan: Plan[Value], execute: Callable[[Any], Any]) -> Value:
+def run_plan[Value](plan: Plan[Value], execute: Callable[[Any], Any]) -> Value:
     """Execute a plan's operations and return its result. An operation's RayraftError is raised inside the plan."""
     try:
         operation = next(plan)

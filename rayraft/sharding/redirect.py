@@ -1,7 +1,5 @@
 """Redirect the handles of an unsharded group to its shards, once the group has been sharded online."""
 
-from __future__ import annotations
-
 import copy
 import threading
 import time

@@ -4,11 +4,9 @@ The plan yields actions as data (`rayraft.sharding.operations`). All progress is
 plan can be restarted at any time, even while a driver that has lost its lease still executes a step of it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Sequence
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from rayraft.errors import BadCall, BadConfiguration, RayraftError
 from rayraft.machine.sharding.attributes.commands import MERGE_ATTRIBUTES, AttributeSurvey
@@ -49,8 +47,8 @@ HOLD_POLL_SECONDS: Final = 0.05
 MAX_MOVE_ATTEMPTS: Final = 5  # in a row, if rows keep changing during the copy
 MAX_SURVEYS: Final = 3  # settings differ between shards while a command to all of them is under way
 
-ReshardPlan: TypeAlias = Generator[ShardCommand | StartShards | Pause, Any, Table]
-ProgressCallback: TypeAlias = Callable[[Table], None]
+type ReshardPlan = Generator[ShardCommand | StartShards | Pause, Any, Table]
+type ProgressCallback = Callable[[Table], None]
 
 
 def decode_stored_table(data: bytes, groups: int) -> Table:

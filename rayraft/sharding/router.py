@@ -1,7 +1,5 @@
 """Route calls to the shard that owns a key, even while keys move between shards."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import logging
@@ -13,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import lru_cache, partial
 from operator import ne
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from rayraft.client.client import CLOSED_MESSAGE, DROPPED_MESSAGE, Client, KeepAlive
 from rayraft.client.durability import ARCHIVE, QUORUM, archived_client
@@ -49,7 +47,7 @@ BROADCAST_IN_BATCH_MESSAGE = (
     "once an object has been resharded, a batch cannot include a command without a key, so this batch had no effect. "
     "Call that command outside the batch"
 )
-ConnectShard: TypeAlias = Callable[[int], Handle]
+type ConnectShard = Callable[[int], Handle]
 
 
 class Routing(NamedTuple):
@@ -173,7 +171,7 @@ class Router:
         """Like `client`, but raise Elsewhere if the shard is gone and ``routing`` is outdated."""
         try:
             return self.client(routing.handles[number])
-        except (ClientClosed, NoSuchGroup):
+        except ClientClosed, NoSuchGroup:
             if not self.is_outdated(routing):
                 raise
         raise Elsewhere
@@ -513,7 +511,7 @@ class Router:
         try:
             keys = route.all_keys(args, kwargs)
             return None if keys is None else frozenset(map(slot_for_key, keys))
-        except (BadCall, TypeError):  # let the shard report the error
+        except BadCall, TypeError:  # let the shard report the error
             return frozenset()
 
 

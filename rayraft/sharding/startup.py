@@ -4,8 +4,6 @@ Shard 0 starts first, and its replicated state decides everything else. The plan
 next start finishes a creation, finishes a restore whose shards all have their data, and refuses any other restore.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -278,7 +276,7 @@ def _finish(reshard_to: int | None) -> Plan[None]:
     try:
         if reshard_to is not None:
             yield Reshard(reshard_to)
-    except (BadCall, BadConfiguration):  # the keys cannot move, but all are served, and a retry would fail again
+    except BadCall, BadConfiguration:  # the keys cannot move, but all are served, and a retry would fail again
         yield from _mark_complete()
         raise
     yield from _mark_complete()

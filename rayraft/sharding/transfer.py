@@ -1,7 +1,5 @@
 """The plan for one move: copy its rows to the target, let the source decide, and clean up on both sides."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final

@@ -3,8 +3,6 @@
 Both can be repeated. A shard with nodes of an older version refuses them, and is trimmed by a later `start`.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from rayraft.errors import BadCall

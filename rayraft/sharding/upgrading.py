@@ -5,8 +5,6 @@ pending in the manifest. From then on, any process can finish it. Each shard dec
 to run the migration (`rayraft.machine.sharding.rollout`), so plans may be interrupted and may run concurrently.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 

@@ -7,8 +7,6 @@
    been applied, so it fails in the new group with SessionExpired. No command is applied twice.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

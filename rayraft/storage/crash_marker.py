@@ -8,8 +8,6 @@ The same page keeps the outcomes of the latest entries for `rayraft.replica.faul
 the results that the node has accepted for `rayraft.replica.agreement`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import mmap
@@ -45,11 +43,16 @@ class CrashRecord(ctypes.Structure):
     outcomes_last: int
     outcomes_term: int
 
-    _fields_ = [(name, ctypes.c_uint64) for name in __annotations__] + [
-        (name, ctypes.c_uint64 * _ERROR_SLOTS)
-        for name in ("error_indexes", "error_outcomes")  # of the entries whose outcome is not 0
-    ]
-    _fields_ += [("accepted_term", ctypes.c_uint64), ("accepted_results", ctypes.c_uint64 * 3)]  # the next sector
+
+CrashRecord._fields_ = [
+    *[(name, ctypes.c_uint64) for name in CrashRecord.__annotations__],
+    # These two describe the entries whose outcome is not 0.
+    ("error_indexes", ctypes.c_uint64 * _ERROR_SLOTS),
+    ("error_outcomes", ctypes.c_uint64 * _ERROR_SLOTS),
+    # These two are in the next sector.
+    ("accepted_term", ctypes.c_uint64),
+    ("accepted_results", ctypes.c_uint64 * 3),
+]
 
 
 class CrashMarker:

@@ -1,7 +1,5 @@
 """A node's event log: a file of JSON lines in its data directory that can be read without rayraft."""
 
-from __future__ import annotations
-
 import json
 import os
 import threading
@@ -83,6 +81,6 @@ def read_events(directory: str | Path) -> list[Event]:
         try:
             event = json.loads(line.strip(b"\0"))  # a power loss leaves zeros where a line was truncated
             events.append(Event(float(event["time"]), str(event["what"]), bool(event.get("of_group"))))
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             continue
     return events

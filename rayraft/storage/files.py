@@ -12,8 +12,6 @@ After a power loss, a node's directory is in this state:
 The files contain user data and pickles that nodes execute, so only their owner may access them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

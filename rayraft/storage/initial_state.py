@@ -1,7 +1,5 @@
 """The snapshot that a new group's log starts from. It holds the state that the constructor has created."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from contextlib import closing, suppress

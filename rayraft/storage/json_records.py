@@ -1,10 +1,8 @@
 """Encode a small record as a human-readable line of JSON, followed by a line with its checksum."""
 
-from __future__ import annotations
-
 import zlib
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
@@ -16,14 +14,13 @@ class _Versioned(Protocol):
     def format(self) -> int: ...
 
 
-RecordT = TypeVar("RecordT", bound=_Versioned)
-
-
 def encode_record(record: msgspec.Struct) -> bytes:
     return _with_checksum(msgspec.json.encode(record))
 
 
-def decode_record(content: bytes, kind: type[RecordT], *, path: Path, version: int, consequence: str) -> RecordT:
+def decode_record[RecordT: _Versioned](
+    content: bytes, kind: type[RecordT], *, path: Path, version: int, consequence: str
+) -> RecordT:
     """Return the record that was read from ``path``. ``consequence`` says what damage to it means for the node.
 
     Raises DamagedLog, or StorageError if the record does not have format ``version``.

@@ -1,17 +1,15 @@
 """In-memory log and snapshot stores for tests and the simulator, where a crash loses unsynced writes."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable, Sequence
-from typing import BinaryIO, TypeAlias
+from typing import BinaryIO
 
 from rayraft.raft.types import Configuration, Entry, EntryKind, HardState, SnapshotMeta
 from rayraft.storage.log.invariants import check_bounds, check_compact, check_install
 from rayraft.storage.snapshot.file_format import HEADER_BYTES, verify_snapshot, write_snapshot
 
-UndoRecord: TypeAlias = tuple[int, list[Entry], HardState]
-_SnapshotKey: TypeAlias = tuple[int, int]
+type UndoRecord = tuple[int, list[Entry], HardState]
+type _SnapshotKey = tuple[int, int]
 
 
 class MemoryLogStore:

@@ -9,8 +9,6 @@
    (ValueError).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import BinaryIO, Protocol
 

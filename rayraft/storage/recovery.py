@@ -6,8 +6,6 @@ becomes authoritative, and the survivors become the only voters. Commands acknow
 lost. A damaged disk is used only if its intact part (`salvage`) is ahead of every other log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence, Set
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass

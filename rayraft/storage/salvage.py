@@ -4,8 +4,6 @@ In a file-by-file copy of a running node, each file dates from another moment, a
 acknowledged entries, so it must only be used under a new cluster ID.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import shutil

@@ -1,7 +1,5 @@
 """Seed the disk of an unsealed node from a backup or an archive, as if the node had held that state from the start."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Check the free space on a node's disk. Some is reserved, because a log cannot be opened on a full disk."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterator
@@ -60,7 +58,7 @@ def path_exists(path: Path) -> bool:
     """Return whether ``path`` exists. Unlike `Path.exists`, raise OSError if that cannot be determined."""
     try:
         os.stat(path)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     return True
 

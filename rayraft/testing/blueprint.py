@@ -1,7 +1,5 @@
 """The class and arguments of a sandbox object, used to build replicas and replay logs."""
 
-from __future__ import annotations
-
 import io
 import sys
 from collections.abc import Mapping, Sequence

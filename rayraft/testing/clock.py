@@ -1,7 +1,5 @@
 """The sandbox clock."""
 
-from __future__ import annotations
-
 import time
 
 

@@ -1,7 +1,5 @@
 """A sandbox group: the metadata that its handles need, and their clients."""
 
-from __future__ import annotations
-
 import secrets
 from dataclasses import replace
 from functools import cached_property

@@ -4,8 +4,6 @@ Each execution is compared with the coordinator's record of its run. Any differe
 threads, however long the threads take to deliver it.
 """
 
-from __future__ import annotations
-
 from rayraft.machine.coordination.coordinator import Coordinator
 from rayraft.machine.coordination.runs import MAIL, Run
 from rayraft.machine.coordination.workflows import Workflows

@@ -1,7 +1,5 @@
 """The single node of a sandbox group: a real replica with in-memory storage, driven by a local thread."""
 
-from __future__ import annotations
-
 import random
 import sys
 import threading

@@ -4,8 +4,6 @@ It is not registered as an entry point, because pytest would then import rayraft
 assertions in all of its modules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """`rayraft.testing.Sandbox`: replicated objects that run in the test process."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Workflows in a sandbox: threads replace Ray workers, and runs follow the sandbox clock."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """Exponential backoff. It reads no clock and never sleeps, so event loops and the simulator can use it."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 

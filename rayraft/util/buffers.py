@@ -3,8 +3,6 @@
 Page faults make a copy into new memory several times as slow as the copy itself. Huge pages avoid most of them.
 """
 
-from __future__ import annotations
-
 import ctypes
 import io
 import mmap

@@ -1,7 +1,5 @@
 """Console output for the CLI and benchmarks: tables, and numbers formatted with units."""
 
-from __future__ import annotations
-
 import math
 import re
 import sys

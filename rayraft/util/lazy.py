@@ -11,8 +11,6 @@ Some modules install hooks when they are imported, and some processes must not i
 4. On Windows, the modules that need Ray are never loaded, even if the application imports Ray.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Mapping

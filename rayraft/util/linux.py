@@ -4,8 +4,6 @@ Python omits whatever the headers of its build machine do not declare, and conda
 numbers here are part of the kernel's ABI. A call raises OSError on another system, or if the kernel does not offer it.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

@@ -2,17 +2,12 @@
 
 Python 3.14 runs signal handlers after an ``__enter__`` that is written in C, but before the block is protected
 (https://github.com/python/cpython/issues/148874). If a handler raises there, ``__exit__`` is never called. It runs none
-after an ``__enter__`` that is written in Python, so on that version a wrapper provides one.
+after an ``__enter__`` that is written in Python, so a wrapper provides one.
 """
 
-from __future__ import annotations
-
-import sys
 import threading
 from operator import attrgetter
-from typing import Any, Final, cast
-
-_NEEDS_WRAPPER: Final = sys.version_info >= (3, 14)
+from typing import Any, cast
 
 
 class _Lock:
@@ -47,9 +42,9 @@ class _RLock(_Lock):
 
 def new_lock() -> threading.Lock:
     lock = threading.Lock()  # looked up now, because gevent may replace the class
-    return cast("threading.Lock", _Lock(lock)) if _NEEDS_WRAPPER else lock
+    return cast("threading.Lock", _Lock(lock))
 
 
 def new_rlock() -> threading.RLock:
     lock = threading.RLock()
-    return cast("threading.RLock", _RLock(lock)) if _NEEDS_WRAPPER else lock
+    return cast("threading.RLock", _RLock(lock))

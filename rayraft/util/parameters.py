@@ -4,20 +4,18 @@ Arguments are normalized on entry, so the code below the public API sees one nam
 histories, pickles and messages therefore keep the form that earlier versions read.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
+from annotationlib import Format
 from collections.abc import Callable
 from datetime import datetime, timedelta
 from numbers import Real
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar, cast, overload
+from typing import Any, Final, NamedTuple, cast, overload
 
 from rayraft.errors import BadCall, BadConfiguration
 from rayraft.formats.api_names import CURRENT_ARGUMENT_NAMES
 
-Duration: TypeAlias = float | timedelta  # a number is in seconds
-Function = TypeVar("Function", bound=Callable[..., Any])
+Duration = float | timedelta  # a number is in seconds
 
 
 @overload
@@ -113,7 +111,7 @@ def _merge_spellings(name: str, value: Any, old_name: str, old_value: Any) -> An
     return old_value if value is None else value
 
 
-def normalize_arguments(function: Function) -> Function:
+def normalize_arguments[Function: Callable[..., Any]](function: Function) -> Function:
     """Decorate a public function so that it receives each `Duration` in seconds, and each option under one name.
 
     A parameter that the function declares is also accepted by its old name in `CURRENT_ARGUMENT_NAMES`. Arguments that
@@ -121,11 +119,11 @@ def normalize_arguments(function: Function) -> Function:
 
     Type checkers still see a `Duration` inside the function. Use `to_seconds` where they require a float.
     """
-    parameters = inspect.signature(function).parameters
+    # Some annotations name types that exist only for type checkers.
+    parameters = inspect.signature(function, annotation_format=Format.STRING).parameters
     names = [*parameters]
     positions = {name: at for at, name in enumerate(names) if parameters[name].kind < inspect.Parameter.VAR_POSITIONAL}
     renamed = [(old_name, name) for old_name, name in CURRENT_ARGUMENT_NAMES.items() if name in parameters]
-    # Annotations are strings here, and some of them name types that exist only for type checkers.
     durations = [name for name in names if "Duration" in str(parameters[name].annotation)]
     optional = {name for name in durations if "None" in str(parameters[name].annotation)}
 

@@ -3,8 +3,6 @@
 A server such as uWSGI forks in C, where Python's at-fork handlers do not run, so a fork is detected on use.
 """
 
-from __future__ import annotations
-
 import contextlib
 import mmap
 import os
@@ -13,11 +11,10 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from rayraft.util.locks import new_lock, new_rlock
 
-T = TypeVar("T")
 _MADV_WIPEONFORK = 18  # Linux 4.14 and later
 
 
@@ -102,13 +99,13 @@ def _enter_child(parent: Process, *, may_inherit_ray: bool) -> Process:
     return child
 
 
-def reset_after_fork(owner: T, reset: Callable[[T], None]) -> None:
+def reset_after_fork[T](owner: T, reset: Callable[[T], None]) -> None:
     """Call ``reset(owner)`` in each descendant that inherits ``owner``. It must not block, raise or use a socket."""
     current_process()  # an earlier fork does not count
     _resets[owner] = reset
 
 
-class PerProcess(Generic[T]):
+class PerProcess[T]:
     """A value that each process creates on first use, which is usually after gevent has patched the standard library.
 
     A child keeps its parent's value alive but unreachable, because a finalizer could act on the parent's resources.

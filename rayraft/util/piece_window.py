@@ -1,7 +1,5 @@
 """Flow control for large data that shares an ordered path with small messages, such as a link or the Raft log."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import NamedTuple
 

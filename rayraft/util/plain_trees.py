@@ -1,7 +1,5 @@
 """Recognize trees of built-in values level by level, without a Python call for each value."""
 
-from __future__ import annotations
-
 import gc
 import marshal
 from itertools import compress

@@ -1,7 +1,5 @@
 """What runs on Windows: gateway clients, but nothing that needs nodes or a connection to Ray."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any, Final, NoReturn
 

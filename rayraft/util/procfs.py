@@ -1,7 +1,5 @@
 """Read a process's entry in Linux's /proc."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

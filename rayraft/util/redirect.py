@@ -7,8 +7,6 @@ pickled and hashed, and a Python function would bind as a method where a built-i
 CPython has no API for this, so built-in functions are changed through `ctypes`, after a check of their layout.
 """
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import inspect

@@ -1,7 +1,5 @@
 """Decode the text files that users write, and make their text safe to print."""
 
-from __future__ import annotations
-
 import io
 
 from rayraft.errors import BadConfiguration

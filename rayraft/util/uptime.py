@@ -1,7 +1,5 @@
 """A clock for leases between machines, and for a node's event loop."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The hook that uWSGI calls after each request, before the worker counts as idle."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from typing import Any

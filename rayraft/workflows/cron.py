@@ -1,7 +1,5 @@
 """Compiles a cron expression and a time zone into plain data, so that the nodes need neither cronsim nor tzdata."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from calendar import monthrange
 from datetime import date, datetime, timedelta

@@ -1,7 +1,5 @@
 """What a client checks before it deletes history, and reports afterward. The coordinator gives back the inputs."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """`rayraft.Flow`: one run of a durable workflow."""
 
-from __future__ import annotations
-
 import copy
 import inspect
 import logging

@@ -1,7 +1,5 @@
 """`rayraft.Flows`: all workflow runs of a coordinator."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Any, Final

@@ -4,8 +4,6 @@ The run keeps a copy of each such job that it finishes. Where a job of its own c
 moves to `Workflows.outgoing`. A client deletes it there only once the other coordinator has requeued the job.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 from typing import Any

@@ -1,7 +1,5 @@
 """`rayraft.get` and `rayraft.wait_ready`: the equivalents of ``ray.get`` and ``ray.wait`` for ``.remote`` calls."""
 
-from __future__ import annotations
-
 import queue
 import time
 import weakref
@@ -10,7 +8,7 @@ from contextlib import suppress
 from itertools import islice
 from math import inf
 from numbers import Integral
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 from rayraft.client.process.interrupts import wait_for
 from rayraft.client.references import ray_references
@@ -25,17 +23,14 @@ from rayraft.workflows.engine.remote_calls import CallInRun
 from rayraft.workflows.engine.results import RecordedResult, StepResult, completion_order
 from rayraft.workflows.engine.runtime import workflow_runtime
 
-Value = TypeVar("Value")
-Remote = TypeVar("Remote", bound=Awaitable[Any])
-
 # A future's callbacks cannot be removed, so each step gets only one, which completes a stand-in.
 _stand_ins: weakref.WeakKeyDictionary[StepResult, Result] = weakref.WeakKeyDictionary()
 
 
 @overload
-def get(results: Awaitable[Value], *, timeout: Duration | None = None) -> Value: ...
+def get[Value](results: Awaitable[Value], *, timeout: Duration | None = None) -> Value: ...
 @overload
-def get(results: Iterable[Awaitable[Value]], *, timeout: Duration | None = None) -> list[Value]: ...
+def get[Value](results: Iterable[Awaitable[Value]], *, timeout: Duration | None = None) -> list[Value]: ...
 @normalize_arguments
 def get(results: Any, *, timeout: Duration | None = None) -> Any:
     """Return the value of a ``.remote`` call, or the values of a list of calls in order, like ``ray.get``.
@@ -57,7 +52,7 @@ def get(results: Any, *, timeout: Duration | None = None) -> Any:
     return _wait_interruptibly(_get_all, given, limit)
 
 
-def _wait_interruptibly(wait: Callable[..., Value], given: list[Any], *args: Any) -> Value:
+def _wait_interruptibly[Value](wait: Callable[..., Value], given: list[Any], *args: Any) -> Value:
     """Call ``wait``. After Ctrl-C or `ray.cancel`, withdraw the requests for locks and jobs among the calls."""
     withdrawals = on_interrupt_of(given)
     try:
@@ -101,7 +96,7 @@ def _get_all(given: list[Any], limit: float | None) -> list[Any]:
 
 
 @normalize_arguments
-def wait_ready(
+def wait_ready[Remote: Awaitable[Any]](
     results: Iterable[Remote],
     *,
     num_returns: int = 1,

@@ -1,7 +1,5 @@
 """Serializes the results and exceptions of steps for storage in a group. Large results spill to files."""
 
-from __future__ import annotations
-
 import asyncio
 import builtins
 import concurrent
@@ -13,7 +11,7 @@ import traceback
 from collections.abc import Callable, Iterable
 from functools import cache, partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple, NoReturn, TypeAlias
+from typing import Any, Final, NamedTuple, NoReturn
 
 from rayraft.client.config import DEFAULT_MAX_CALL_BYTES
 from rayraft.client.handle import Handle, provider_of
@@ -26,7 +24,7 @@ from rayraft.machine.pickling.fidelity.subclasses import exception_fields
 from rayraft.machine.pickling.unpickling import loads_result
 from rayraft.workflows.spill_storage import delete_results, read_result, write_result
 
-Serializer: TypeAlias = Callable[[Any], bytes]
+type Serializer = Callable[[Any], bytes]
 DEFAULT_MAX_PAYLOAD_BYTES = 16 << 20  # less than for other calls, because a history stays in every node's memory
 COMMAND_OVERHEAD_BYTES: Final = 4096  # bytes that a command needs in addition to the step's result
 SPILL_THRESHOLD_BYTES: Final = 100 << 10  # results of at least this size go to a file if the step has a spill_dir

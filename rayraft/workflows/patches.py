@@ -1,7 +1,5 @@
 """`rayraft.patched`: changes a workflow's code under runs that have already begun."""
 
-from __future__ import annotations
-
 from rayraft.errors import BadCall
 from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.workflows.engine.execution import RunExecution

@@ -1,7 +1,5 @@
 """Pause and resume runs: those that a copy inherits (`rayraft.machine.paused_runs`), or whose environment is lost."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from rayraft.client.handle import Handle, Method, supports

@@ -1,7 +1,5 @@
 """The coordinator's calls that read, cancel, rewind and delete runs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

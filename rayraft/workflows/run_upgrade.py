@@ -1,7 +1,5 @@
 """Moves unfinished runs to the current code of their workflow function."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import sys

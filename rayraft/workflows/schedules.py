@@ -1,7 +1,5 @@
 """`rayraft.Schedule`: starts a workflow on a cron schedule."""
 
-from __future__ import annotations
-
 import logging
 import secrets
 import sys

@@ -1,7 +1,5 @@
 """Write, read and delete spilled results in a directory or in object storage. A location is a path or a URL."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections import defaultdict

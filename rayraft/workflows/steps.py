@@ -1,7 +1,5 @@
 """`rayraft.step`: functions whose outcomes are recorded, so that a workflow never repeats a completed one."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import functools
@@ -12,7 +10,7 @@ from asyncio import _get_running_loop as running_loop
 from collections.abc import Callable, Iterable, Iterator
 from difflib import get_close_matches
 from types import EllipsisType, FrameType, MethodType
-from typing import Any, Final, Generic, ParamSpec, TypeVar, overload
+from typing import Any, Final, ParamSpec, TypeVar, overload
 
 from rayraft.archive.urls import is_url, normalize_url
 from rayraft.coordination.primitive import check_timeout
@@ -30,7 +28,6 @@ from rayraft.workflows.values.call_identity import NO_RECEIVER
 
 Arguments = ParamSpec("Arguments")
 Value = TypeVar("Value")
-Awaitable = TypeVar("Awaitable")
 Directory = str | os.PathLike[str] | None
 Errors = type[BaseException] | Iterable[type[BaseException]]
 STEP_OPTION_NAMES: Final = (
@@ -49,7 +46,7 @@ RAY_TASK_OPTION_NAMES: Final = (  # the options of ``ray.remote``, except those 
 )
 
 
-class StepFunction(Generic[Arguments, Value]):
+class StepFunction[**Arguments, Value]:
     """A function decorated with `step`. A run executes it once. Outside a run, it is an ordinary function."""
 
     # Defaults for attributes that instances in stored code lack.
@@ -181,7 +178,9 @@ def current_step_scope(name: str) -> Branch | ThisStep:
 
 
 @overload
-def step(function: Callable[Arguments, Value], **options: Any) -> StepFunction[Arguments, Value]: ...
+def step[**Arguments, Value](
+    function: Callable[Arguments, Value], **options: Any
+) -> StepFunction[Arguments, Value]: ...
 @overload
 def step(
     *,
@@ -329,7 +328,7 @@ def wait(steps: Iterable[Any]) -> list[Any]:
 
 
 @normalize_arguments
-def as_completed(steps: Iterable[Awaitable], timeout: Duration | None = None) -> Iterator[Awaitable]:
+def as_completed[Awaitable](steps: Iterable[Awaitable], timeout: Duration | None = None) -> Iterator[Awaitable]:
     """Yield remote steps or runs as they finish. A replay yields them in the same order.
 
     Raise TimeoutError if any are unfinished ``timeout`` seconds after this call. In a coroutine, use
@@ -341,7 +340,7 @@ def as_completed(steps: Iterable[Awaitable], timeout: Duration | None = None) ->
 
 
 @normalize_arguments
-def wait_first(steps: Iterable[Awaitable], timeout: Duration | None = None) -> Awaitable:
+def wait_first[Awaitable](steps: Iterable[Awaitable], timeout: Duration | None = None) -> Awaitable:
     """Return the remote step or run that finishes first, with a result or an error. The others keep running.
 
     A replay returns the same one. Raise TimeoutError after ``timeout`` seconds.

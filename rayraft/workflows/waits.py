@@ -1,7 +1,5 @@
 """Durable timers and messages, which a run can wait for without occupying a process."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import time

@@ -1,7 +1,5 @@
 """A virtual environment with old releases of NumPy and pandas. All other packages come from the current one."""
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import os

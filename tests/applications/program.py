@@ -4,8 +4,6 @@ The directory has the module ``hosted``, which defines the class. After each eve
 and appends the answers to ``results.jsonl``, beside those of a plain instance.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil
@@ -123,7 +121,7 @@ class Deployment:
                 reader, writer = Part(self.handle.read, tenant, name), Part(self.handle.write, tenant, name)
                 try:
                     actual: Any = run_round(name, number, reader, writer)
-                except (rayraft.CommandTimeout, rayraft.NoQuorum):
+                except rayraft.CommandTimeout, rayraft.NoQuorum:
                     raise  # every other application would wait as long
                 except Exception:
                     actual = traceback.format_exc()

@@ -1,7 +1,5 @@
 """Each ported actor answers as its original does, after a leader kill and after a restart."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Iterator

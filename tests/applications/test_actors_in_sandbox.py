@@ -1,7 +1,5 @@
 """The ported actors on their own, without Ray: they wait, keep their timers, and replay to the same state."""
 
-from __future__ import annotations
-
 import inspect
 from collections import Counter
 from collections.abc import Iterator

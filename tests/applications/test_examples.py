@@ -1,7 +1,5 @@
 """The programs in `examples/` run and print the right results."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from pathlib import Path

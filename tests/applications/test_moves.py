@@ -1,7 +1,5 @@
 """The applications keep their answers through upgrades, restarts and reshards that die at random steps, without Ray."""
 
-from __future__ import annotations
-
 import random
 from functools import partial
 from importlib import import_module

@@ -1,7 +1,5 @@
 """A scripted leader with the real writer, on a bucket in memory and a clock that the test advances."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

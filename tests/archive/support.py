@@ -1,7 +1,5 @@
 """Helpers shared by the archive tests: buckets, handwritten histories and mounts."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import secrets

@@ -1,7 +1,5 @@
 """What is acknowledged as archived can be restored, and lost objects cost no history that is still there."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """The `Bucket` contract, for a directory, a real S3 server and the Azure emulator."""
 
-from __future__ import annotations
-
 import os
 import stat
 from concurrent.futures import ThreadPoolExecutor

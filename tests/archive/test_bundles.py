@@ -1,7 +1,5 @@
 """Bundles save requests, and never change what a restore reads."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """How `CloudBucket` handles responses that the local S3 server never sends, replayed by a scripted HTTP server."""
 
-from __future__ import annotations
-
 import json
 import sys
 import threading

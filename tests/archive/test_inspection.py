@@ -1,7 +1,5 @@
 """`rayraft archive info` and `rayraft archive verify`, on archives that the tests write record by record."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import shutil

@@ -1,7 +1,5 @@
 """Whole archives on real stores: next to or inside one another, and copied by another tool."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil

@@ -1,7 +1,5 @@
 """A directory archive whose volume comes and goes."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

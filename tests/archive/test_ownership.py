@@ -1,7 +1,5 @@
 """The decisions about who may extend an archive, and where one may be created."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The archive's format reports all damage by name, and a store must support what fencing needs."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

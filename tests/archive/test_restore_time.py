@@ -1,8 +1,6 @@
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -10,7 +8,7 @@ import pytest
 import rayraft
 from rayraft.archive.restore_time import parse_restore_time
 
-NINE = datetime(2020, 12, 24, 9, tzinfo=timezone.utc).timestamp()
+NINE = datetime(2020, 12, 24, 9, tzinfo=UTC).timestamp()
 HOUR = 3600
 PACIFIC = ZoneInfo("America/Los_Angeles")
 

@@ -1,7 +1,5 @@
 """What a restore keeps of the entries that are not commands."""
 
-from __future__ import annotations
-
 from rayraft.raft.types import Entry, EntryKind
 from tests.archive.leader import ScriptedLeader
 

@@ -1,7 +1,5 @@
 """History expires only once it is certainly old, and slow or failing background work costs only time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """`RetryingBucket`, with a fake clock."""
 
-from __future__ import annotations
-
 import errno
 import os
 import pickle

@@ -1,7 +1,5 @@
 """The bill follows the change, and the replay after the newest snapshot stays bounded."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

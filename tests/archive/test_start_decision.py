@@ -3,8 +3,6 @@
 The properties are stated over a `World`, which names what has happened, and not over the facts that encode it.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterator
 from itertools import combinations_with_replacement, product

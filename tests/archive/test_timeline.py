@@ -1,7 +1,5 @@
 """A point-in-time restore has exactly the commands up to the requested time, or is refused."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

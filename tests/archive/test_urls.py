@@ -1,7 +1,5 @@
 """Storage locations have one spelling, and invalid ones are rejected without revealing credentials."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The writer's request budget, the cost of a restore, and the writer's bugs that need an exact sequence of events."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """Fake groups, peers and load generators, with which the comparison sections run without Ray."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections import Counter

@@ -1,7 +1,5 @@
 """Find the options that a benchmark section reads, by following its source code through the functions it names."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import sys

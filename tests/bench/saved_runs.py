@@ -1,7 +1,5 @@
 """Result files of format 2 as `rayraft bench --json` wrote them, by name. Later versions must still read them."""
 
-from __future__ import annotations
-
 import json
 import lzma
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Example results and a fake store, shared by the benchmark tests."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 from collections.abc import Callable, Collection, Generator, Mapping

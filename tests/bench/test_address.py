@@ -1,7 +1,5 @@
 """A wrong Ray address is refused with the right form. The servers are the tests' own, on loopback."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Alternating rounds, and the ratios between them."""
 
-from __future__ import annotations
-
 import io
 import math
 from itertools import count

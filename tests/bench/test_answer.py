@@ -1,7 +1,5 @@
 """Every output sums up the run, and claims no more than the run has shown."""
 
-from __future__ import annotations
-
 import csv
 import io
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The `archive` section: its table, its idle request rate, its synthetic history and its store."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

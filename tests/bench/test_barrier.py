@@ -1,7 +1,5 @@
 """The clock of a load starts when all of its callers are ready."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable, Iterator

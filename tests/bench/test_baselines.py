@@ -1,7 +1,5 @@
 """The measured floors leave nothing behind."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 

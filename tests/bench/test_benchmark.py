@@ -1,7 +1,5 @@
 """`rayraft.benchmark`: the same sections as `rayraft bench`, and the methods of a program's own object."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The load generator's own time is not blamed on the system under test."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Generator
 from types import SimpleNamespace
@@ -36,7 +34,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 class Reply:
     def result(self) -> None: ...
 
-    def __await__(self) -> Generator[Any, None, None]:
+    def __await__(self) -> Generator[Any]:
         yield
 
 

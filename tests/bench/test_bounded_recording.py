@@ -1,7 +1,5 @@
 """Loads record their samples in memory that does not grow with the length of the run."""
 
-from __future__ import annotations
-
 import math
 import pickle
 import random

@@ -1,7 +1,5 @@
 """The comparison with etcd in which every caller has its own process."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable
 from pathlib import Path

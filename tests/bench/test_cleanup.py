@@ -1,7 +1,5 @@
 """A benchmark leaves nothing behind, however its driver ends, and deletes only what it created."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Two runs are compared with an exact test. It finds the differences that are there, and no others."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from random import Random

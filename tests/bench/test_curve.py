@@ -1,7 +1,5 @@
 """The latency-throughput curve, and running sections at several group sizes."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The `disk` section: its targets, and its tolerance of failed steps."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What a report says about where it ran: the version of etcd, shared machines, and other work on the machine."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import subprocess

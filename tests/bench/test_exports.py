@@ -1,7 +1,5 @@
 """Sample counts in every output, CSV files and HdrHistogram logs."""
 
-from __future__ import annotations
-
 import csv
 import json
 import math

@@ -1,7 +1,5 @@
 """A fast result must not hide the calls that failed."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from rayraft.bench.load.bottleneck import collect_warnings

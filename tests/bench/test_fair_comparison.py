@@ -1,7 +1,5 @@
 """Comparisons with etcd treat both systems alike, and report rare pauses."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path

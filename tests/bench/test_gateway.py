@@ -1,7 +1,5 @@
 """The `gateway` section of `rayraft bench`. These tests say nothing about speed."""
 
-from __future__ import annotations
-
 import io
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A report describes groups as their nodes do, and a comparison lists every difference between two setups."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable
 from dataclasses import fields, replace

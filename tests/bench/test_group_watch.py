@@ -1,7 +1,5 @@
 """If a group loses a node or changes its leader while it is measured, every output says so."""
 
-from __future__ import annotations
-
 import csv
 import io
 from dataclasses import replace

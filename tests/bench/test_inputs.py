@@ -1,7 +1,5 @@
 """Repeated options, the paths of reports, and a data directory that only the workers have. No test starts Ray."""
 
-from __future__ import annotations
-
 import errno
 import os
 import tempfile

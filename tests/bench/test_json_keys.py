@@ -1,7 +1,5 @@
 """Each section still writes the `--json` keys of earlier results, so that saved runs stay comparable."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The load generator calls a store in every style, and finds what the store has lost."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace

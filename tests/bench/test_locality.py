@@ -1,7 +1,5 @@
 """The table of the `locality` section."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """`rayraft bench --machines` makes machines and runs itself again on them."""
 
-from __future__ import annotations
-
 import pytest
 from typer.testing import CliRunner
 

@@ -1,7 +1,5 @@
 """The `network` section: its loads and its table."""
 
-from __future__ import annotations
-
 import json
 from types import SimpleNamespace
 from typing import Any

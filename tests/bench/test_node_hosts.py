@@ -1,7 +1,5 @@
 """The parts of the bench that run on the machine of a node."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from dataclasses import replace

@@ -3,8 +3,6 @@
 `results_of_1_3.json` is what 1.3.0 saves for the example results of the sections whose names have changed since.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 from pathlib import Path

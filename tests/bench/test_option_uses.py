@@ -1,7 +1,5 @@
 """Every option is applied by a section, or else reported. The declaration is compared with the sections' code."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import pickle

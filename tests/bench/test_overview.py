@@ -1,7 +1,5 @@
 """A report opens with one row per group size, and says once what a reader must know."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

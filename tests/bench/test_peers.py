@@ -1,7 +1,5 @@
 """The comparison with other systems: its scenarios, its results and its processes."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

@@ -1,7 +1,5 @@
 """Plain puts are prepared before the clock runs."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import islice
 

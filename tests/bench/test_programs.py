@@ -1,7 +1,5 @@
 """The loads of Ray programs. `test_quick.py` runs their sections on a cluster."""
 
-from __future__ import annotations
-
 import math
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The progress lines that a benchmark prints when its output is not a terminal."""
 
-from __future__ import annotations
-
 import io
 from types import SimpleNamespace
 

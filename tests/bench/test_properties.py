@@ -1,7 +1,5 @@
 """Properties files are read as Java reads them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`rayraft bench quick` runs, with tiny sizes. This says nothing about speed."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

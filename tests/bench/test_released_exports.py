@@ -3,8 +3,6 @@
 `released_exports.json` holds what rayraft exports for the example results.
 """
 
-from __future__ import annotations
-
 import csv
 import json
 from functools import cache

@@ -1,7 +1,5 @@
 """A report of every section: the page needs no other files, and the pictures are there."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """A section has one name: in `--only`, in reports and in saved files."""
 
-from __future__ import annotations
-
 import contextlib
 import csv
 import io

@@ -1,7 +1,5 @@
 """What the bench computes from given measurements."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

@@ -1,7 +1,5 @@
 """The comparison of group sizes: where its processes run, what limits a peak, and what an interrupted run keeps."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

@@ -1,7 +1,5 @@
 """Percentiles, gaps and rates are those of the sorted lists."""
 
-from __future__ import annotations
-
 import math
 from itertools import pairwise
 

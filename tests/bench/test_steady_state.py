@@ -1,7 +1,5 @@
 """The `steady-state` section."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The `tls` section of the benchmark."""
 
-from __future__ import annotations
-
 import io
 import sys
 from unittest.mock import Mock

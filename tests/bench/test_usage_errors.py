@@ -1,7 +1,5 @@
 """A newcomer's mistakes get an early, readable answer, and a report names the command that was typed."""
 
-from __future__ import annotations
-
 import io
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The `workflows` section: its results, and DBOS, which it compares with."""
 
-from __future__ import annotations
-
 import os
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """The workloads have the published mixes, and the distributions the published shapes. All seeds are fixed."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from dataclasses import replace

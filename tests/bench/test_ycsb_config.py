@@ -1,7 +1,5 @@
 """Workload files and -p options have CoreWorkload's meaning, and unusable properties are reported."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from itertools import islice

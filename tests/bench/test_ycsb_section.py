@@ -1,7 +1,5 @@
 """The workload section combines properties with options, and runs and verifies workload files."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import nullcontext
 from pathlib import Path

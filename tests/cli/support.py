@@ -1,7 +1,5 @@
 """Run commands against a fake cluster."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Mapping
 from types import MappingProxyType

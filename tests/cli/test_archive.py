@@ -1,7 +1,5 @@
 """How the commands, the metrics and the events present a running group's archive."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable

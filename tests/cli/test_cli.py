@@ -1,7 +1,5 @@
 """The command line: its output and its errors."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -1,7 +1,5 @@
 """`rayraft get`, `put`, `delete`, `scan` and `call`."""
 
-from __future__ import annotations
-
 import datetime
 import json
 import shlex

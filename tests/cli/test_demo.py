@@ -1,7 +1,5 @@
 """`rayraft demo` runs as a user starts it, with a Ray cluster of its own."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

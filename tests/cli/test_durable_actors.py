@@ -1,7 +1,5 @@
 """`rayraft status` lists a store's durable actors, and `rayraft delete --actor` deletes a state."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """The process in whose name `rayraft lock` holds its lock outlives every process of the job."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

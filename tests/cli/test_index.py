@@ -1,7 +1,5 @@
 """The command index, from which `rayraft --help` lists the commands without importing them."""
 
-from __future__ import annotations
-
 import importlib
 import pkgutil
 import re

@@ -1,7 +1,5 @@
 """What `status`, `top` and the UI say about draining and lost machines, and about switching one off."""
 
-from __future__ import annotations
-
 import json
 import math
 import random

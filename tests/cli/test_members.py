@@ -1,7 +1,5 @@
 """What `rayraft scale`, `replace` and `remove` do and say, on fake groups."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """How the events, the commands and the metrics present the size of an object, in memory and on disk."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from functools import partial

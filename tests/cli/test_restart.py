@@ -1,7 +1,5 @@
 """`rayraft restart` reads its runtime environment from a file."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from pathlib import Path

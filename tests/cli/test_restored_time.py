@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from rayraft.cli.backup import _restored_until
 from rayraft.ray.admin.cluster import Found, Origin
 

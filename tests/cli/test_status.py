@@ -1,7 +1,5 @@
 """`rayraft status` says one thing about each node, also where its sources do not agree."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Standard output holds only a command's data, whatever else prints."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import os

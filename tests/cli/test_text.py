@@ -1,7 +1,5 @@
 """The command line prints users' text as text."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """`rayraft top` shows what has happened between two looks."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from dataclasses import replace

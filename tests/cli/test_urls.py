@@ -1,7 +1,5 @@
 """Commands that take a gateway's URL in place of the group name."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from functools import partial

@@ -1,7 +1,5 @@
 """The leader's side of `rayraft.machine.wire.archived_calls`, added to the endpoints of a group that has no archive."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Helpers for a client whose cluster claims to run another Python version."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The nodes as a client sees them: scripted ones that a test controls, and a whole group on a bad network."""
 
-from __future__ import annotations
-
 import _thread
 import linecache
 import random

@@ -1,7 +1,5 @@
 """Other modules inspect a handle through functions, and recognize a gateway by `Endpoints.gateway`."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """No callback runs under the client's lock."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from queue import SimpleQueue
 from typing import Any

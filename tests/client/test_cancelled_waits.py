@@ -3,8 +3,6 @@
 Inside `replica_execution_context`, the sandbox's node stands still, so a call is on its way when it is cancelled.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

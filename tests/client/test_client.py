@@ -1,7 +1,5 @@
 """How a client sends the calls of many callers to one leader: packing, numbering, finding the leader, giving up."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """Errors are tracked for a reply that is already decoded, unless its only result is a value."""
 
-from __future__ import annotations
-
 from rayraft.client.results import Reply
 from rayraft.machine.calls import Raised
 

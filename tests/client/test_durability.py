@@ -1,7 +1,5 @@
 """Handles with ``durability="archive"``, against real replicas behind a fake archive."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import pickle

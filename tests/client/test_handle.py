@@ -1,7 +1,5 @@
 """What a handle offers: the methods of the user's class as replicated calls, and batches of them."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import gc

@@ -1,7 +1,5 @@
 """A user who writes what is right for Ray, for futures or for a plain object is told what to write instead."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import gc

@@ -1,7 +1,5 @@
 """Commands with an idempotency key, through real handles on a sandbox's replica."""
 
-from __future__ import annotations
-
 import math
 import os
 import pickle

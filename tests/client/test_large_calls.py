@@ -1,7 +1,5 @@
 """Limits in bytes: on the results of pipelined commands, and on a call before it is copied."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Callable
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Batches and waiting calls obey the size limits, and a batch hides neither a failure nor an unsent command."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from concurrent.futures import ThreadPoolExecutor

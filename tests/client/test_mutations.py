@@ -1,7 +1,5 @@
 """Bugs planted in the client. A check that the other tests use, too, must catch each."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable
 from concurrent.futures import TimeoutError as FutureTimeout  # another one in Python 3.10

@@ -1,7 +1,5 @@
 """A client whose cluster runs another Python version. Both run on this one here, and the endpoints claim otherwise."""
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import pickle

@@ -1,7 +1,5 @@
 """``owned=True`` names the caller only in the writes of a `KeyValue`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Range scans, and the iterator that pages."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """A task never gets one key for two units of work, and may still retry a command."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 import pytest

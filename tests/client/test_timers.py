@@ -1,7 +1,5 @@
 """Coroutines that wait for one packet share a timer, and each keeps its own timeout."""
 
-from __future__ import annotations
-
 import asyncio
 from math import inf
 

@@ -1,7 +1,5 @@
 """A handle with ``trace`` says where the time of each command went."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Calls whose results are dropped do not fail silently."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

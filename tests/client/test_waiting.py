@@ -1,7 +1,5 @@
 """Waiting that is interrupted. `ray.cancel` sets Python's flag for Ctrl-C, which wakes no thread by itself."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """A call that waits for its guard outlasts a shutdown of its group, but not a replacement."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Methods with ``when=``, through real handles on a sandbox's replica."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import pickle

@@ -1,7 +1,5 @@
 """A Ray cluster with Ray's own autoscaler, and machines and records for tests without Ray."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

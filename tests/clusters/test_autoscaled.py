@@ -1,7 +1,5 @@
 """A group on a cluster with Ray's own autoscaler."""
 
-from __future__ import annotations
-
 import io
 from contextlib import redirect_stderr
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Interleaving whole moves from several supervisors' plans keeps a group's members on separate machines."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from itertools import permutations

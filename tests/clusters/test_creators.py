@@ -1,7 +1,5 @@
 """A group does not depend on the placement group or the job that has created it."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

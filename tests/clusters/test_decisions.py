@@ -1,7 +1,5 @@
 """Where nodes go and when a group may bootstrap, decided from real directories and without Ray."""
 
-from __future__ import annotations
-
 import shutil
 from collections import Counter
 from collections.abc import Mapping

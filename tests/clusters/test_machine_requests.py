@@ -1,7 +1,5 @@
 """A machine request survives the loss of machines."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """The shards of an object share their requests for machines, and take turns in surveying them. Without Ray."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

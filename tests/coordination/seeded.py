@@ -1,7 +1,5 @@
 """Run generated tests so that a failure names its seed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import hypothesis

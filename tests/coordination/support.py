@@ -1,7 +1,5 @@
 """A group of one node in this process, for what programs do with a coordinator. Its clock can be moved."""
 
-from __future__ import annotations
-
 import contextvars
 import itertools
 import threading

@@ -1,7 +1,5 @@
 """Who gives up, is interrupted, runs out of time or closes the handle leaves the line, and takes nothing later."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import queue

@@ -1,13 +1,10 @@
 """A caller that gives up on a primitive's ``.remote`` call either gets its result or leaves nothing behind."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc
 import os
 import queue
-import sys
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -36,9 +33,7 @@ async def wait_for(call: Any, turns: int) -> Any:
 
 
 async def timeout(call: Any, turns: int) -> Any:
-    if sys.version_info < (3, 11):
-        return await wait_for(call, turns)
-    async with asyncio.timeout(turns * 1e-4):  # `wait_for` does this since Python 3.12
+    async with asyncio.timeout(turns * 1e-4):
         return await call
 
 

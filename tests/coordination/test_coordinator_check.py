@@ -1,7 +1,5 @@
 """A client works with a coordinator that has the methods it needs, and names the upgrade of one that lacks them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

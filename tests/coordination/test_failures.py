@@ -1,7 +1,5 @@
 """Jobs and parts that fail: others go first, and people see what has failed, try it again or drop it."""
 
-from __future__ import annotations
-
 import pickle
 import queue
 from typing import Any

@@ -1,7 +1,5 @@
 """The ID of a completed job lasts for a stated time, whatever the load."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """`rayraft jobs`: what has failed, as people see it and deal with it."""
 
-from __future__ import annotations
-
 import json
 from contextlib import nullcontext
 from typing import Any

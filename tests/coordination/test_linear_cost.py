@@ -4,8 +4,6 @@
 include the work inside built-in containers, most of which a count of executed lines misses.
 """
 
-from __future__ import annotations
-
 import gc
 import pickle
 import sys

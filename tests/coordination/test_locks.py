@@ -1,7 +1,5 @@
 """Locks, semaphores and elections, as programs use them."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import pickle

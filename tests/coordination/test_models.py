@@ -1,7 +1,5 @@
 """Structures against simple models of them: as the object sees them, and as threads and coroutines do."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import queue

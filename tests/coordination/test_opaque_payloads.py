@@ -1,7 +1,5 @@
 """The coordinator needs none of its users' classes, and a worker that lacks one fails only that job."""
 
-from __future__ import annotations
-
 import pickle
 import queue
 import sys

@@ -1,8 +1,6 @@
 """`Queue.take_many` and `Queue.get_many`."""
 
 # ruff: noqa: F811
-from __future__ import annotations
-
 import asyncio
 import itertools
 import queue

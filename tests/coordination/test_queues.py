@@ -1,7 +1,5 @@
 """Queues, ledgers, barriers and latches, as programs use them."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import queue

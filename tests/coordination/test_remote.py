@@ -1,7 +1,5 @@
 """``.remote`` on a primitive sends its call at once, whether or not anybody waits for it."""
 
-from __future__ import annotations
-
 import asyncio
 import queue
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Workers in one process do not wait for each other's round trips."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

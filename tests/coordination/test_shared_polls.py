@@ -1,7 +1,5 @@
 """Long polls stay cheap and fair when there are many of them."""
 
-from __future__ import annotations
-
 from queue import SimpleQueue
 
 import msgspec

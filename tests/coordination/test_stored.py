@@ -1,7 +1,5 @@
 """What the first coordinator has stored goes on in the one of today."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The end of a task's block: the task is done then, whatever becomes of its worker."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Iterator

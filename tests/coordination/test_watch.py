@@ -1,7 +1,5 @@
 """`rayraft.watch`, keys that end, versions and transactions."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Queues and ledgers against simple models of them: work that fails, rests, is set aside, tried again and dropped."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 

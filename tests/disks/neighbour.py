@@ -7,8 +7,6 @@ The file system then also writes pages that the log has not synced, in no order.
 Each process that opens a log is forked from one that never did, because RocksDB's threads do not survive a fork.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import sys

@@ -4,8 +4,6 @@ It prints a line for each change of its state, for every acknowledged number, an
 it.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import sys

@@ -1,7 +1,5 @@
 """Disks that can be removed, filled and broken, and a node to run on them."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

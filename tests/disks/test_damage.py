@@ -1,7 +1,5 @@
 """Bits flip and files vanish. A node notices this when it opens its disk or checks it, and leaves the group."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable

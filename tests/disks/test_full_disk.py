@@ -1,7 +1,5 @@
 """The disk is full. The node reports that, keeps what it acknowledged, and recovers when there is room again."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

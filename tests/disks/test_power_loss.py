@@ -3,8 +3,6 @@
 The test uses what a node uses: unsynced writes with one sync of the log, the guard file, snapshots and the identity.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

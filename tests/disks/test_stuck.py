@@ -1,7 +1,5 @@
 """A command kills the process of a node on a real disk. The next ones know the command, and go on without it."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A sync fails, so it is unknown what is on the disk. The node stops, says why, and never syncs that file again."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

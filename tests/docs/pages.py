@@ -1,7 +1,5 @@
 """The README and the pages under docs/, taken apart: code blocks, links, tables."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass

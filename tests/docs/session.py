@@ -5,8 +5,6 @@ the line of the page. Python blocks are run as they stand, those with a title ar
 the commands of console blocks are carried out. Output that a page shows is compared with what comes; see `matches`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The files of the deployment recipes."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The walk-through in docs/getting-started/benchmarks.md works at small sizes, and its JSON has the known keys."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The walk-through in docs/getting-started/clients.md works from a script, a notebook and a laptop."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Every command line of the README and of the pages under docs/ can be typed as it stands."""
 
-from __future__ import annotations
-
 import importlib.util
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The configurations in `examples/deploy` are valid, and their programs run."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

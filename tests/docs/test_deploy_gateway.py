@@ -1,7 +1,5 @@
 """The gateway Service and RayService in `examples/deploy` fit together, and their programs connect."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

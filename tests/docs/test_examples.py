@@ -1,7 +1,5 @@
 """The examples of the pages under docs/ run, and print what is shown."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Callable, Iterator

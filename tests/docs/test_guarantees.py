@@ -1,7 +1,5 @@
 """Every promise in docs/contributing/testing.md cites a test, and every cited test exists. None is imported."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

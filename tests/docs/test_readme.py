@@ -1,7 +1,5 @@
 """The README's performance table shows the stored results."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The pages to look things up say what the code says: settings, errors, commands, links."""
 
-from __future__ import annotations
-
 import ast
 import dataclasses
 import inspect

@@ -1,7 +1,5 @@
 """The walk-through in docs/getting-started/scaling.md works as written, by its instructions for a single computer."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """The generated reference pages are complete and up to date, and the site builds without broken links."""
 
-from __future__ import annotations
-
 import builtins
 import inspect
 import os

@@ -3,8 +3,6 @@
 `session.py` runs a whole page in one process on a running Ray, and would notice neither.
 """
 
-from __future__ import annotations
-
 import builtins
 import re
 import symtable

@@ -1,7 +1,5 @@
 """A put stays within its budget of Python calls on the leader."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import closing
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Emulated machines need root and the network tools."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.emulated.support import need_machines

@@ -3,8 +3,6 @@
 These tests run one after another, and the last one removes the machines, so that no other Ray runs beside them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 

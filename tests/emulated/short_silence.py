@@ -1,7 +1,5 @@
 """Settings with which a group declares a silent client dead sooner. The nodes import this module to unpickle them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from rayraft.raft.types import NodeId

@@ -1,7 +1,5 @@
 """Checks for tests on emulated machines."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

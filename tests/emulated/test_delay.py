@@ -1,7 +1,5 @@
 """Network delay between machines. Only lower bounds are checked, because a busy computer can add any delay."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

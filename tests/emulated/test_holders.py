@@ -1,7 +1,5 @@
 """Who has a lock on another machine: it dies there, or its machine is cut off while it goes on."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

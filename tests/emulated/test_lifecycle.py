@@ -1,7 +1,5 @@
 """An operator scales and reshards a store on emulated machines, under writes and with a power loss."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Machines are lost and come back with their disks. Their nodes resume, and no acknowledged command is lost."""
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

@@ -1,7 +1,5 @@
 """Every Ray that the tests or the lab start gets the environment that keeps it away from cloud metadata addresses."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """The leader's machine is cut off. The majority serves, the minority refuses calls, and nothing is lost."""
 
-from __future__ import annotations
-
 import pytest
 
 from rayraft.lab.chaos.group import Group

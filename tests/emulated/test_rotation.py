@@ -3,8 +3,6 @@
 The clients run on the Ray head's machine, which holds no node, so they outlive every node that they first knew.
 """
 
-from __future__ import annotations
-
 import json
 import secrets
 import time

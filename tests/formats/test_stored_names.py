@@ -1,7 +1,5 @@
 """Every module runs under its own path, and the names in stored data still resolve and hash as they did."""
 
-from __future__ import annotations
-
 import pickle
 from importlib import import_module
 from pathlib import Path

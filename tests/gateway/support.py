@@ -1,7 +1,5 @@
 """A gateway in front of a sandbox, and a TCP proxy that can lose its connections."""
 
-from __future__ import annotations
-
 import contextlib
 import pickle
 import socket

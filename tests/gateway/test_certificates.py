@@ -1,7 +1,5 @@
 """Authorities, renewals and expiry, which gateways and links handle alike."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

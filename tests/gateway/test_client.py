@@ -1,7 +1,5 @@
 """A handle that was made from a URL, against a sandbox."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -1,7 +1,5 @@
 """`rayraft gateway` on a Ray cluster."""
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import os

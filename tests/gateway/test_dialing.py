@@ -1,7 +1,5 @@
 """Host names with several addresses, and many clients at once."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

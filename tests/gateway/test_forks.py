@@ -1,7 +1,5 @@
 """What a forked child inherits from a client process, and what happens to its commands when it exits."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

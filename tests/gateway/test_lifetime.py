@@ -1,7 +1,5 @@
 """A foreground gateway exits with its Ray node."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from typing import Any

@@ -1,7 +1,5 @@
 """A gateway's clients follow the keys, here with shards that need no Ray."""
 
-from __future__ import annotations
-
 import pickle
 from queue import SimpleQueue
 from typing import Any

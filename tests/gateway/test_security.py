@@ -1,7 +1,5 @@
 """Authentication, certificates, limits, and the gateway's parser."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import random

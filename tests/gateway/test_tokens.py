@@ -1,7 +1,5 @@
 """A client's tokens: files, encodings and rotation."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import subprocess

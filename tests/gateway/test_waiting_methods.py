@@ -1,7 +1,5 @@
 """Waiting methods through a gateway, where a process's handles share one client."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

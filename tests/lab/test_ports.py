@@ -1,7 +1,5 @@
 """A reserved port stays free until its server binds it."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A TCP relay on loopback that records what crosses it."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

@@ -1,7 +1,5 @@
 """A process that listens on loopback, run as a thread of the test; and a network for one test."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import threading

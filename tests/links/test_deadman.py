@@ -1,7 +1,5 @@
 """A connection that ends with the thread that keeps it, whoever else has the files of its process."""
 
-from __future__ import annotations
-
 import os
 import select
 import signal

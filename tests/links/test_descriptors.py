@@ -1,7 +1,5 @@
 """Clients get only their share of the file descriptors."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import resource

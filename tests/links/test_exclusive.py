@@ -1,7 +1,5 @@
 """A caller that waits on the socket itself misses no event, and hides none from the link thread."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Frames arrive whole and in order, however the stream is divided."""
 
-from __future__ import annotations
-
 import random
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Only callers with the key are served, and callers without it cost little."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

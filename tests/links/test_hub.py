@@ -1,7 +1,5 @@
 """The thread that owns a hub carries out everything that other threads ask of it."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

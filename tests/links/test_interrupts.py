@@ -1,7 +1,5 @@
 """Ctrl-C leaves no lock held, wherever it comes in a call over a link."""
 
-from __future__ import annotations
-
 import socket
 import sys
 from collections.abc import Callable

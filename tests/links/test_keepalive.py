@@ -1,7 +1,5 @@
 """An idle link survives a lost keepalive probe, and ends when all are lost."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

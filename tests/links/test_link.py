@@ -1,7 +1,5 @@
 """Every call is answered once, whatever happens to the connection and to the caller."""
 
-from __future__ import annotations
-
 import os
 import threading
 from queue import SimpleQueue

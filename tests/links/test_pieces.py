@@ -1,7 +1,5 @@
 """A large frame travels in pieces, between which smaller frames pass."""
 
-from __future__ import annotations
-
 import random
 import socket
 import struct

@@ -1,7 +1,5 @@
 """The poller of systems without epoll behaves as epoll does."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

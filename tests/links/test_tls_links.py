@@ -1,7 +1,5 @@
 """With credentials, links use mutual TLS and nothing else."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -1,7 +1,5 @@
 """Frames cross a `TlsSocket` whole and in order, however the kernel splits the stream."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import select

@@ -1,7 +1,5 @@
 """A link tells a slow network from an unresponsive node, and the client retries only for the latter."""
 
-from __future__ import annotations
-
 import socket
 import struct
 import threading

@@ -1,7 +1,5 @@
 """Enums of every kind, and a way to pickle them as each Python does."""
 
-from __future__ import annotations
-
 import enum
 from typing import Any
 

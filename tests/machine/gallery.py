@@ -1,7 +1,5 @@
 """States that must all have different hashes, and equal states that were built in different ways."""
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import datetime

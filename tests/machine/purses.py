@@ -1,7 +1,5 @@
 """A class to upgrade from, and an upgrade of it that fails."""
 
-from __future__ import annotations
-
 from rayraft.machine.api.decorators import command
 
 

@@ -1,7 +1,5 @@
 """The state machines of a sharded object, called directly, with the real resharding plan."""
 
-from __future__ import annotations
-
 import functools
 import sys
 from collections.abc import Callable, Iterator

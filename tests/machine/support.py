@@ -1,7 +1,5 @@
 """Helpers to use a machine in a test: calls by name, snapshots as bytes."""
 
-from __future__ import annotations
-
 import collections
 import io
 from typing import Any

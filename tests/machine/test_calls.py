@@ -1,7 +1,5 @@
 """Calls and results as bytes."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 import threading

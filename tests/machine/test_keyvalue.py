@@ -1,7 +1,5 @@
 """The ready-made key-value store is compared with a plain dict."""
 
-from __future__ import annotations
-
 import enum
 import io
 from typing import Any

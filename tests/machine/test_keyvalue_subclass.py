@@ -1,7 +1,5 @@
 """The attributes that a subclass adds to `KeyValue` are part of its state."""
 
-from __future__ import annotations
-
 import ctypes
 import threading
 from typing import Any

@@ -1,7 +1,5 @@
 """Bugs planted in sessions, digests and objects. A check that the other tests use, too, must catch each."""
 
-from __future__ import annotations
-
 import pickle
 import time
 from typing import Any

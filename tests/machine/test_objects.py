@@ -1,7 +1,5 @@
 """A user's plain class as a state machine: what is served and refused, and the state after a failed command."""
 
-from __future__ import annotations
-
 import io
 import pickle
 import re

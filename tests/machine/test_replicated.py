@@ -1,7 +1,5 @@
 """The machine with its sessions, given entries as the log does."""
 
-from __future__ import annotations
-
 import io
 import sys
 import threading

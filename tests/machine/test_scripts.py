@@ -1,7 +1,5 @@
 """Classes of scripts and notebooks: each process that runs one has its own classes of the same names."""
 
-from __future__ import annotations
-
 import io
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Values that nodes keep without opening them."""
 
-from __future__ import annotations
-
 import datetime
 import pickle
 import sys

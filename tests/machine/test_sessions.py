@@ -1,7 +1,5 @@
 """Exactly once: the session table is compared with a plain model of each client's requests and answers."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 

@@ -1,7 +1,5 @@
 """A command of the log replaces the class of a machine. The state migrates on all replicas or on none."""
 
-from __future__ import annotations
-
 import io
 import sys
 import types

@@ -1,7 +1,5 @@
 """What is accepted as the class of a group: Ray's actor classes are, and a refusal names its cause."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from collections import OrderedDict, deque

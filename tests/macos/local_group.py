@@ -1,7 +1,5 @@
 """A local group's life, run by `test_macos.py` as a program of its own."""
 
-from __future__ import annotations
-
 import os
 import select
 import signal

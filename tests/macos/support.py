@@ -1,7 +1,5 @@
 """The environment of processes that have none of Linux's own calls."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

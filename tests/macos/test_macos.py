@@ -1,7 +1,5 @@
 """rayraft without the calls that only Linux has. `site/sitecustomize.py` removes them."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,14 +1,12 @@
 """One generated case: a random interleaving of calls and operations on a sharded object, checked against a dict."""
 
-from __future__ import annotations
-
 import random
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Generator
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from rayraft.errors import BadCall, BadConfiguration, UpgradeFailed
 from rayraft.lab.simulation.run import gc_disabled
@@ -36,9 +34,7 @@ USERS = "ann", "bob", "eve", "kim", "zoë", 7, 12, b"raw"
 SIZES = 0, 0, 0, 20, 300, 2_500  # a page, a fragment and a call are all smaller than the last one
 MAX_SHARDS = 3
 MAX_OPERATOR_STEPS = 5_000
-Task: TypeAlias = Generator[
-    ShardCommand | None, None, None
-]  # pauses before each step, and yields it if it is a command
+type Task = Generator[ShardCommand | None]  # pauses before each step, and yields it if it is a command
 
 
 class Address(NamedTuple):

@@ -1,11 +1,9 @@
 """Execute the real plans for starts, restores, upgrades and reshards without Ray, as `rayraft.ray.sharding` does."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Generator, Sequence
 from functools import lru_cache, partial
-from typing import Any, TypeAlias
+from typing import Any
 
 from rayraft.archive.start_decision import MemberDisk, Refusal, StartAction, StartFacts, decide_start
 from rayraft.errors import LostDisk, NoSuchGroup, RayraftError, UpgradeFailed
@@ -21,7 +19,7 @@ from tests.model.groups import Group, Snapshot
 from tests.model.programs import Client
 from tests.sharding.upgrade_support import class_code
 
-Task: TypeAlias = Generator[Any, None, Any]  # an operator, who pauses before each operation and yields it
+type Task = Generator[Any, None, Any]  # an operator, who pauses before each operation and yields it
 _class_code = lru_cache(32)(class_code)
 
 

@@ -1,7 +1,5 @@
 """A shard without Raft: real state machines that apply one log, and that restart from a snapshot and replay it."""
 
-from __future__ import annotations
-
 import io
 import random
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """One generated life of an object: starts, upgrades, reshards, restores and lost shards, against a plain instance."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from contextlib import suppress
@@ -328,7 +326,7 @@ class Lifecycle(SeededCase):
                     return False
                 task = self._object.start(None)
             self._finish(task)
-        except (LostDisk, WrongDirectory):
+        except LostDisk, WrongDirectory:
             if not is_interrupted:
                 raise
             self._log("unfinished restore refused")

@@ -1,7 +1,5 @@
 """Give each simulated node and client its own classes and modules, as if it ran in a separate process."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Generate a user's program, and run it as a client that starts, upgrades and calls the object."""
 
-from __future__ import annotations
-
 import random
 import sys
 from dataclasses import dataclass

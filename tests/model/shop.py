@@ -1,7 +1,5 @@
 """The releases of a user's class whose migrations, settings and counters all show in its answers."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, replace
 from typing import Any

@@ -1,7 +1,5 @@
 """The orchestration plans keep a sharded object whole, and the model notices if not."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Generated classes under reshards, upgrades, snapshots, restarts, backups and restores."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Callable

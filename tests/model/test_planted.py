@@ -1,7 +1,5 @@
 """The model test finds each of these bugs when it is planted."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import cache, partial

@@ -12,8 +12,6 @@ Output that contains blank lines is enclosed in doubled separators: ``----`` twi
 The files are another project's and stay outside this one: ``RAYRAFT_SCENARIOS`` names their directory.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Quorum checks shared by the quorum and membership tests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain, combinations
 

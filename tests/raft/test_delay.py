@@ -1,7 +1,5 @@
 """On a network with delay, no commit or read waits for an earlier one, and the nearest followers form the quorum."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 import pytest

@@ -1,7 +1,5 @@
 """Elections after a reported crash: which node campaigns again, and when."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from rayraft.raft.failover import ELECTION_GRACE_SLOTS, MAX_BACKOFF_DOUBLINGS, Failover

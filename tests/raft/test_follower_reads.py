@@ -1,7 +1,5 @@
 """Linearizable reads that a follower answers from its own state, at an index from the leader (thesis §6.4)."""
 
-from __future__ import annotations
-
 import pytest
 
 from rayraft.raft.membership import ChangeKind, MembershipChange

@@ -1,7 +1,5 @@
 """A leader without work sends heartbeats more seldom, if every member agrees to wait for them (`idle_after`)."""
 
-from __future__ import annotations
-
 import msgspec
 
 from rayraft.raft.types import Heartbeat, HeartbeatResponse, RequestVote

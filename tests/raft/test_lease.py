@@ -4,8 +4,6 @@
 than it is.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import pytest

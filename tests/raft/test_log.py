@@ -1,7 +1,5 @@
 """`RaftLog`: the rules for the log of a follower and of a leader, as examples and against a plain list."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule

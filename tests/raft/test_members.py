@@ -4,8 +4,6 @@
 quorums, that one change is pending at a time and none before the leader's no-op, and that consecutive quorums overlap.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from rayraft.raft.membership import ChangeKind, ChangeRefused, MembershipChange

@@ -1,7 +1,5 @@
 """Changes of the configuration: against the reference library's files, by their properties, and with planted bugs."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field

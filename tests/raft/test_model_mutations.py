@@ -3,8 +3,6 @@
 The bugs of `test_mutations` are for the tests of whole groups. These prove that the random walks can fail.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 

@@ -3,8 +3,6 @@
 Each bug names a test of another file, which passes on the code as it is and must fail with the bug.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from functools import partial

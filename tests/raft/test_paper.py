@@ -3,8 +3,6 @@
 `Group` delivers nothing by itself. The harness's `Laws` check safety after every turn of every test.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """`FollowerProgress` and `Inflights`: what a leader may send to a follower, as examples and against plain models."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Quorums: against the reference library's tables, against the definition, and with a planted wrong majority."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

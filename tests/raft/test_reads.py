@@ -1,7 +1,5 @@
 """`ReadRounds`: which reads a confirmed round answers, and at which index."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Repairs of earlier entries: no node takes such an entry for committed without the decision about it."""
 
-from __future__ import annotations
-
 import random
 
 from rayraft.raft.quorum import UNBOUNDED_INDEX

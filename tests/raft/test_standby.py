@@ -1,7 +1,5 @@
 """Followers that a quorum does not need get their entries a little later, many in one message (`standby_delay`)."""
 
-from __future__ import annotations
-
 from rayraft.raft.membership import ChangeKind, MembershipChange
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FollowerReadToken

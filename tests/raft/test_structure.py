@@ -1,7 +1,5 @@
 """Only the transition methods of `Raft` change a node's role, term and vote."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 

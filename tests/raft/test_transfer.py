@@ -1,7 +1,5 @@
 """Transfers of leadership (thesis §3.10)."""
 
-from __future__ import annotations
-
 import pytest
 
 from rayraft.raft.membership import ChangeKind, ChangeRefused, MembershipChange

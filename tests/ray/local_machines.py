@@ -1,7 +1,5 @@
 """Several Ray nodes on this machine, in a process of their own, because the tests' process has its own Ray cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import multiprocessing

@@ -1,7 +1,5 @@
 """The threads of several nodes in one process, with real disks and links, and a stand-in for what they need of Ray."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Scenarios for `test_memory`. They run in a mount namespace, and set the usage that Ray and nodes see."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A handle that records its calls. One order must explain every answer, whatever is done to the group meanwhile."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Helpers for tests on a real Ray cluster: machines, load, and signals to nodes."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

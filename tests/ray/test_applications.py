@@ -1,7 +1,5 @@
 """rayraft inside a host program: web servers, their signals, and multiprocessing."""
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import os

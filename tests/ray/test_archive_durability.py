@@ -1,7 +1,5 @@
 """Replies through a handle with ``durability="archive"`` survive the loss of all nodes and their disks."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

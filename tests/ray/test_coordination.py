@@ -1,7 +1,5 @@
 """Locks, queues and watches in real processes, which are killed."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

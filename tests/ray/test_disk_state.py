@@ -1,7 +1,5 @@
 """State on disk through the operations of a real group."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Processes are killed, paused or stopped. No acknowledged command is lost or applied twice, and the replicas agree."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """`as_actor` behaves like a Ray actor, and applies each command once if Ray is told to retry it."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import os

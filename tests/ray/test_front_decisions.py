@@ -1,7 +1,5 @@
 """The decisions of `as_actor`'s process, without a Ray cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 from collections import deque

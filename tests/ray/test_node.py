@@ -1,7 +1,5 @@
 """Operators' questions do not keep a node from its work."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Which thread takes the answer to a Ray call. Ray's futures and its waiting are replaced."""
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 from typing import Any
 

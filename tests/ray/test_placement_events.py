@@ -1,7 +1,5 @@
 """The wording of events about machines and members, and when each is news."""
 
-from __future__ import annotations
-
 import math
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """After each kind of planned stop, no command is lost or runs again. Each job has a Ray cluster of its own."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

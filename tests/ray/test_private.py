@@ -1,7 +1,5 @@
 """Ray's private API is used in one module, and its removal is an error."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

@@ -1,7 +1,5 @@
 """The installed Ray has the private API that rayraft uses."""
 
-from __future__ import annotations
-
 import logging
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The recording that the tests on real clusters rely on. It must find errors, and raise no false alarm."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any, cast
 

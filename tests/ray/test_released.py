@@ -1,7 +1,5 @@
 """A program of this version meets groups and machines that have a released one."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

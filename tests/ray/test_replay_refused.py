@@ -1,7 +1,5 @@
 """After a crash, a package that computes other values is refused from disk and from the archive."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Rolled-back disks that no peer can expose. `tests/ray/process/test_wrong_disks.py` covers the others."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

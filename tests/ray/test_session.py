@@ -1,7 +1,5 @@
 """How a command connects to Ray, and what it says if it cannot."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """`task_key` and keys with a task ID are the same in a retry, and differ between Ray clusters."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Nodes of versions that may disagree on what a command does are kept apart before they change anything."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Store a log and a snapshot that use the features of ordinary actors: ``python -m tests.releases.actors COMMIT``."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import lzma

@@ -3,8 +3,6 @@
 It uses only draws that Python and NumPy keep the same in all versions, and no local time.
 """
 
-from __future__ import annotations
-
 import lzma
 import os
 import random
@@ -12,7 +10,7 @@ import secrets
 import sys
 import time
 import uuid
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
@@ -42,7 +40,7 @@ class Stamps:
     def stamp(self) -> None:
         clocks = time.time(), time.time_ns(), time.monotonic(), time.perf_counter_ns(), time.process_time()
         time.sleep(0.002)
-        dates = datetime.now(timezone.utc), time.gmtime().tm_year
+        dates = datetime.now(UTC), time.gmtime().tm_year
         ids = uuid.uuid4(), rayraft.uuid4(), uuid.uuid1(), os.urandom(5).hex(), secrets.token_hex(32)
         numbers = random.random(), random.getrandbits(70), random.Random().random(), np.random.random()
         self.values.extend(map(str, (*clocks, *dates, *ids, *numbers)))

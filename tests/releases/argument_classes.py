@@ -1,7 +1,5 @@
 """Store the script classes that commands have passed: ``python -m tests.releases.argument_classes COMMIT``."""
 
-from __future__ import annotations
-
 import lzma
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Skip the samples that only another version of Python can run. `make test-releases` runs them on that version."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 

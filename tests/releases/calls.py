@@ -1,7 +1,5 @@
 """Functions that both the writer and the readers of the samples use."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections.abc import Callable

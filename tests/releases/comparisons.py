@@ -1,7 +1,5 @@
 """Store a log with a comparison of a state that has a large dict: ``python -m tests.releases.comparisons COMMIT``."""
 
-from __future__ import annotations
-
 import lzma
 import sys
 from pathlib import Path

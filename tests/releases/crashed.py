@@ -3,8 +3,6 @@
 They hold a script's classes, actor handles, a durable actor's state, locks, queue jobs and a suspended workflow.
 """
 
-from __future__ import annotations
-
 import json
 import lzma
 import os

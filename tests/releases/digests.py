@@ -4,8 +4,6 @@ A user's state, a row of a `DiskDict` and the arguments of a workflow step can h
 stored in logs, so they must never change.
 """
 
-from __future__ import annotations
-
 import json
 import lzma
 import re

@@ -1,7 +1,5 @@
 """Store the keys of a durable actor: ``python -m tests.releases.durable COMMIT``."""
 
-from __future__ import annotations
-
 import contextlib
 import lzma
 import sys

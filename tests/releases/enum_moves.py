@@ -1,7 +1,5 @@
 """Store the commands of a reshard whose rows hold enum members. Each version of Python writes its own sample."""
 
-from __future__ import annotations
-
 import lzma
 import platform
 import sys

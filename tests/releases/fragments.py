@@ -1,7 +1,5 @@
 """Store a snapshot between two fragments, and the next entry: ``python -m tests.releases.fragments COMMIT``."""
 
-from __future__ import annotations
-
 import lzma
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Store a snapshot with the global random generators: ``python -m tests.releases.generators COMMIT``."""
 
-from __future__ import annotations
-
 import lzma
 import random
 import sys

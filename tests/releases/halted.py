@@ -3,8 +3,6 @@
 Run ``python -m tests.releases.halted`` in a checkout of that release.
 """
 
-from __future__ import annotations
-
 import lzma
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Store a node's identity and the hash seed that it stands for: ``python -m tests.releases.hash_seed COMMIT``."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Store a log with the digest of a state that holds an image: ``python -m tests.releases.images COMMIT``."""
 
-from __future__ import annotations
-
 import lzma
 import sys
 from pathlib import Path

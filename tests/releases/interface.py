@@ -1,7 +1,5 @@
 """Write the public interface of a release to a JSON file: `python -m tests.releases.interface`."""
 
-from __future__ import annotations
-
 import dis
 import enum
 import inspect

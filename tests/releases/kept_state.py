@@ -1,7 +1,5 @@
 """Store a changed global and a kept `DiskDict` value: ``python -m tests.releases.kept_state COMMIT``."""
 
-from __future__ import annotations
-
 import lzma
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Store keyed batches, and keyed calls that never ran: ``python -m tests.releases.keyed_batches COMMIT``."""
 
-from __future__ import annotations
-
 import io
 import lzma
 import sys

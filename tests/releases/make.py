@@ -4,8 +4,6 @@ Run this in a checkout of that release, into which this folder was copied. The c
 It only uses the public interface, as a user's program would.
 """
 
-from __future__ import annotations
-
 import json
 import lzma
 import os
@@ -18,7 +16,7 @@ import time
 import urllib.error
 from collections.abc import Iterable
 from contextlib import suppress
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -144,7 +142,7 @@ def keyvalue_log() -> None:
     kv("put", "nested", {"a": [1, {"b": (2, 3)}], 4: {5, 6}})
     kv("put", "large", 2**70)
     kv("put", "surrogate", "\ud800")
-    kv("put", "moment", datetime(2024, 2, 29, tzinfo=timezone.utc))
+    kv("put", "moment", datetime(2024, 2, 29, tzinfo=UTC))
     kv("put", "price", Decimal("1.10"))
     kv("put", "function", len)
     kv("put", "blob", b"beside the tables" * 500)

@@ -1,7 +1,5 @@
 """Store two shards in the middle of a move: their snapshots, and the commands that they applied afterwards."""
 
-from __future__ import annotations
-
 import lzma
 import sys
 from typing import Any

@@ -4,8 +4,6 @@
 source of the built-in classes imports to `imported.json`.
 """
 
-from __future__ import annotations
-
 import ast
 import dataclasses
 import importlib

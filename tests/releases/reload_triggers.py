@@ -1,7 +1,5 @@
 """Store a log in which a move reloads the object: ``python -m tests.releases.reload_triggers COMMIT``."""
 
-from __future__ import annotations
-
 import lzma
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Store a first shard with a reshard request and a hold: ``python -m tests.releases.reshard_request COMMIT``."""
 
-from __future__ import annotations
-
 import lzma
 import sys
 from pathlib import Path

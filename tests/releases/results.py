@@ -1,7 +1,5 @@
 """Store a log and a snapshot that hold checksums of results: ``python -m tests.releases.results COMMIT``."""
 
-from __future__ import annotations
-
 import lzma
 import sys
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Store the snapshot of a first shard whose upgrade has not reached the other two shards."""
 
-from __future__ import annotations
-
 import importlib
 import lzma
 import sys

@@ -5,8 +5,6 @@ the coordinator. Each needs a process of its own, because the stored class and t
 installed ones. A step returns whether it ran before or after the group was stored.
 """
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import sys

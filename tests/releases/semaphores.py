@@ -1,7 +1,5 @@
 """Store a durable actor whose semaphores have permits taken: ``python -m tests.releases.semaphores COMMIT``."""
 
-from __future__ import annotations
-
 import asyncio
 import lzma
 import sys

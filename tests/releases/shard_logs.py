@@ -1,7 +1,5 @@
 """Store the commands and final snapshots of a group that was sharded online, upgraded and shrunk."""
 
-from __future__ import annotations
-
 import lzma
 import sys
 from typing import Any

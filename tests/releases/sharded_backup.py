@@ -1,7 +1,5 @@
 """Store two successive backups of a `KeyValue` with two shards. The files of each have their own backup ID."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 

@@ -1,7 +1,5 @@
 """Store the snapshot of an object that has received instances of many kinds of script classes."""
 
-from __future__ import annotations
-
 import lzma
 
 from tests.machine.code.support import Client, Node

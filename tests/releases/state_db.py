@@ -1,7 +1,5 @@
 """Store a checkpoint with an index of large rows and an unfinished compaction. The argument is the commit."""
 
-from __future__ import annotations
-
 import sys
 import tarfile
 import tempfile

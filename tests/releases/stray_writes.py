@@ -1,7 +1,5 @@
 """Store the log of a shard that has refused and reverted stray writes, and its final snapshot."""
 
-from __future__ import annotations
-
 import lzma
 import sys
 from typing import Any

@@ -1,7 +1,5 @@
 """Store a log with queries among its commands: ``python -m tests.releases.streamed_queries COMMIT``."""
 
-from __future__ import annotations
-
 import lzma
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Store the snapshot of a `KeyValue` subclass with an attribute of its own."""
 
-from __future__ import annotations
-
 import lzma
 
 import rayraft

@@ -1,7 +1,5 @@
 """Store the snapshot of an object whose classes have moved from a script into a module."""
 
-from __future__ import annotations
-
 import lzma
 import sys
 from typing import Any

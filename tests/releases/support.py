@@ -1,7 +1,5 @@
 """Open a stored group of an older release with today's code, as a node does, but without Ray."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import sys

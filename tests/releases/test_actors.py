@@ -1,7 +1,5 @@
 """Stored idempotency keys, locks, guards, UUIDs and wall times keep their meaning."""
 
-from __future__ import annotations
-
 import io
 import lzma
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A stored log gets the same times and random values in every later version."""
 
-from __future__ import annotations
-
 import io
 import lzma
 from pathlib import Path

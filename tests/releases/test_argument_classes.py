@@ -1,7 +1,5 @@
 """Stored argument classes still match their unedited script, and still refuse an edited one."""
 
-from __future__ import annotations
-
 import lzma
 from pathlib import Path
 

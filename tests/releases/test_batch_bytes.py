@@ -1,7 +1,5 @@
 """A leader logs the same bytes for a batch as earlier releases did."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Every stored version of a built-in class takes an ordinary upgrade to the installed one."""
 
-from __future__ import annotations
-
 import importlib
 import pickle
 import sys

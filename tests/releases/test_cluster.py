@@ -1,7 +1,5 @@
 """Use the data of an older release as a user does: with `rayraft.start` and `rayraft.restore`."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable

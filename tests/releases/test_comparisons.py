@@ -1,7 +1,5 @@
 """A replay reproduces the digest and the tag that a stored log records for a large state."""
 
-from __future__ import annotations
-
 import lzma
 from pathlib import Path
 

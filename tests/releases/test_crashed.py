@@ -1,7 +1,5 @@
 """The groups of a killed program open whole, and its actor and its workflow go on (`tests.releases.crashed`)."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Today's code opens every directory and backup that a release has written, with all its data."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """rayraft's own classes and functions hash as they did in each release, wherever they are defined today."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from pkgutil import resolve_name

@@ -1,7 +1,5 @@
 """A stored group with state on disk opens from its disks, from its backup and from its archive."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import sys

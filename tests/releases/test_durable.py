@@ -1,7 +1,5 @@
 """The stored keys of a durable actor still give its state, its outcomes and its owner."""
 
-from __future__ import annotations
-
 import lzma
 from pathlib import Path
 

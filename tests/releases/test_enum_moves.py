@@ -1,7 +1,5 @@
 """A logged reshard of rows with enum members replays on every patch release of Python."""
 
-from __future__ import annotations
-
 import lzma
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A request that a release has left incomplete in a snapshot is completed by that release's log."""
 
-from __future__ import annotations
-
 import io
 import lzma
 from pathlib import Path

@@ -4,8 +4,6 @@ In the tests' own process, an earlier test may have imported a module that a sna
 fault.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Stored global random generators continue where they were."""
 
-from __future__ import annotations
-
 import lzma
 import random
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A group that 2.0.0 has left waiting for a peer that does not exist opens again (`tests.releases.halted`)."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A stored identity gives the hash seed with which its log was written."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

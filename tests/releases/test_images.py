@@ -1,7 +1,5 @@
 """A replay reproduces both parts of the digest that a stored log records for a state with an image."""
 
-from __future__ import annotations
-
 import lzma
 from pathlib import Path
 

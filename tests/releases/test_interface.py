@@ -1,7 +1,5 @@
 """Programs written for the last release go on working, apart from the deliberate removals that are listed here."""
 
-from __future__ import annotations
-
 import copy
 import inspect
 import json

@@ -1,7 +1,5 @@
 """A stored global continues where it was, and a stored reference still changes its `DiskDict` value."""
 
-from __future__ import annotations
-
 import lzma
 from pathlib import Path
 

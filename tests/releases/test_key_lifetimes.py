@@ -1,7 +1,5 @@
 """Idempotency keys keep the lifetime and the type that they had when they were logged."""
 
-from __future__ import annotations
-
 import pytest
 
 from rayraft.machine import idempotency

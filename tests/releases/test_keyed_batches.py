@@ -1,7 +1,5 @@
 """Keyed batches, and keyed calls that never ran, keep the meaning that they had when they were stored."""
 
-from __future__ import annotations
-
 import io
 import lzma
 from pathlib import Path

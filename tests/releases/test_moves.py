@@ -1,7 +1,5 @@
 """Today's code replays and finishes a move that an earlier commit began."""
 
-from __future__ import annotations
-
 import importlib
 import lzma
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Stored pickles name functions and classes by module. Each of these names must still resolve."""
 
-from __future__ import annotations
-
 import functools
 import importlib
 import inspect
@@ -307,7 +305,7 @@ def broken_promises(stored: dict[str, Any]) -> Iterator[str]:
         for name in names:
             try:
                 found = _find(name)
-            except (ImportError, AttributeError):
+            except ImportError, AttributeError:
                 yield f"{name} is gone"
                 continue
             if kind == "records by name" and {*names[name]} - {*fields_of(found)}:

@@ -1,7 +1,5 @@
 """The log decides whether a move reloads the object, whatever the replaying node reads in the bytecode."""
 
-from __future__ import annotations
-
 import lzma
 from pathlib import Path
 

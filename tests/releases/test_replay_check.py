@@ -1,7 +1,5 @@
 """The execution records and tagged verdicts in a release's log keep their meaning."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A stored reshard request keeps its target and its driver, and a stored hold stays in force."""
 
-from __future__ import annotations
-
 import io
 import lzma
 from pathlib import Path

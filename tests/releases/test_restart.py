@@ -1,7 +1,5 @@
 """A rolling restart and a restore upgrade a stored built-in class, and no other."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

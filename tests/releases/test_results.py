@@ -1,7 +1,5 @@
 """Every later version computes the checksums of results that a stored log records, or it would refuse that log."""
 
-from __future__ import annotations
-
 import io
 import lzma
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Today's code finishes an upgrade of a sharded object that an earlier commit began."""
 
-from __future__ import annotations
-
 import lzma
 import runpy
 from pathlib import Path

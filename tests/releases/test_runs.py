@@ -1,7 +1,5 @@
 """A run that is under way goes on with a later rayraft: that finds its steps and files as they were stored."""
 
-from __future__ import annotations
-
 import hashlib
 import pickle
 import subprocess

@@ -1,7 +1,5 @@
 """A durable actor whose stored semaphores have permits taken starts with all of them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Today's code replays, starts and reshards an object with a manifest that an earlier commit wrote."""
 
-from __future__ import annotations
-
 import importlib
 import lzma
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The stored backups of a sharded object open as a set, and not as a mix."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

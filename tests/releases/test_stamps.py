@@ -1,7 +1,5 @@
 """Today's clients give script classes the definitions that an earlier commit has stored."""
 
-from __future__ import annotations
-
 import lzma
 from pathlib import Path
 

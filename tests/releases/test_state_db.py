@@ -1,7 +1,5 @@
 """A stored checkpoint keeps its index of large rows, and the compaction that its node had not finished."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Today's code refuses and accepts the same commands of a shard's log as the commit that wrote it."""
 
-from __future__ import annotations
-
 import importlib
 import io
 import lzma

@@ -1,7 +1,5 @@
 """A replay answers and declines the same streamed queries as the first run, and so runs the same commands."""
 
-from __future__ import annotations
-
 import lzma
 from pathlib import Path
 

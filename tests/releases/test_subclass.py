@@ -1,7 +1,5 @@
 """The attributes of a `KeyValue` subclass load from a snapshot that an earlier commit has stored."""
 
-from __future__ import annotations
-
 import lzma
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Today's code uses the successors that an earlier commit chose in an upgrade."""
 
-from __future__ import annotations
-
 import lzma
 from pathlib import Path
 

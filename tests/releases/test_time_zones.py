@@ -1,7 +1,5 @@
 """A stored log or snapshot keeps its group's time zone."""
 
-from __future__ import annotations
-
 import io
 import lzma
 import time

@@ -1,7 +1,5 @@
 """A shard that has dropped the other shards' initial rows opens without them."""
 
-from __future__ import annotations
-
 import io
 import lzma
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A stored ``type`` alias of a script keeps its name, its parameters and its value."""
 
-from __future__ import annotations
-
 import pickle
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Unfinished runs, jobs and schedules resume under the rules of the commit that stored them."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

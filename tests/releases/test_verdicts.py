@@ -1,7 +1,5 @@
 """A stored log in which a guard was false replays with the outcomes that it records."""
 
-from __future__ import annotations
-
 import lzma
 from pathlib import Path
 

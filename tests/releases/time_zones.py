@@ -1,7 +1,5 @@
 """Store a log and a snapshot that hold a group's time zone: ``python -m tests.releases.time_zones COMMIT``."""
 
-from __future__ import annotations
-
 import lzma
 import os
 import sys

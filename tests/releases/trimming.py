@@ -1,7 +1,5 @@
 """Store shards that have dropped the others' initial rows: ``python -m tests.releases.trimming COMMIT``."""
 
-from __future__ import annotations
-
 import lzma
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Store the pickle of a script's recursive ``type`` alias: ``python -m tests.releases.type_aliases COMMIT``."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

@@ -4,8 +4,6 @@
 of its own, because the stored class replaces the installed one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import lzma

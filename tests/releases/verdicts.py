@@ -1,7 +1,5 @@
 """Store a log that records a false guard as an outcome: ``python -m tests.releases.verdicts COMMIT``."""
 
-from __future__ import annotations
-
 import lzma
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A container that exists only as cgroup files, for the code that reads them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

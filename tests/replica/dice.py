@@ -1,7 +1,5 @@
 """A class whose commands make replicas diverge."""
 
-from __future__ import annotations
-
 import random
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """A group whose nodes die of one command, and helpers that get it stuck and retry."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 
@@ -68,7 +66,7 @@ class FragileGroup(Group):
     def _survive(self, node: NodeId, act: Callable[[], None]) -> None:
         try:
             act()
-        except (Death, RollbackFailed):
+        except Death, RollbackFailed:
             self.deaths += 1
             self.kill(node)
             self.start(node)

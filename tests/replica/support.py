@@ -1,7 +1,5 @@
 """A group of replicas, with a network in memory, a clock that the test moves, and disks that outlive processes."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from functools import partial

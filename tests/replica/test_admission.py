@@ -1,7 +1,5 @@
 """A leader admits the requests of a session in order, however they arrive, and every caller gets one answer."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule

@@ -1,7 +1,5 @@
 """A caller hears a result of a user's class only once it will outlast a failover and a replay."""
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """A process that hears nothing of the leaders takes its locks for lost before one of them gives it up."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

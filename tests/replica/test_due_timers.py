@@ -1,7 +1,5 @@
 """Calls that are made later (`rayraft.after`), on a group of three."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A large request is logged in fragments, and takes effect once, whole and in its session's order."""
 
-from __future__ import annotations
-
 import io
 import os
 import threading

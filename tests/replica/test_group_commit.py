@@ -1,7 +1,5 @@
 """Concurrent callers share log entries and ReadIndex rounds, and nobody waits for a caller that is not coming."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 import pytest

@@ -1,7 +1,5 @@
 """What a replica's steps take is counted at the right step, and by requests."""
 
-from __future__ import annotations
-
 import pytest
 
 from rayraft.replica.histograms import BUCKET_BOUNDS_SECONDS, LatencyHistogram, ReplicaLatencies

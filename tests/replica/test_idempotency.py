@@ -1,7 +1,5 @@
 """A leader runs commands with idempotency keys only if every member supports them."""
 
-from __future__ import annotations
-
 import pytest
 
 from rayraft.errors import BadCall

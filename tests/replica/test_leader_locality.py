@@ -1,7 +1,5 @@
 """Follow-the-workload, on simulated replicas in zones with known round trips."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Mapping

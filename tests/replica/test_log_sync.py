@@ -1,7 +1,5 @@
 """A node keeps serving during a background sync, and promises nothing that the sync has not yet made durable."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

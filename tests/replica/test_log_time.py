@@ -1,7 +1,5 @@
 """The time in the log, by which sessions end."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Bugs planted in the replica. A check that the other tests use, too, must catch each."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

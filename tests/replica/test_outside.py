@@ -1,7 +1,5 @@
 """What a command has taken from a file, a socket or a process outlasts a replay."""
 
-from __future__ import annotations
-
 import functools
 import importlib.metadata
 import io

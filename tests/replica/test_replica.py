@@ -1,7 +1,5 @@
 """Three whole replicas: what a client can rely on while leaders change."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

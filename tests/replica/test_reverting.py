@@ -1,7 +1,5 @@
 """A command that a shard refuses halfway is reverted by a replay of the log without it."""
 
-from __future__ import annotations
-
 import itertools
 import time
 import uuid

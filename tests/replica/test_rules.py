@@ -1,7 +1,5 @@
 """Commands run under the rules of their log entry, which every member must support."""
 
-from __future__ import annotations
-
 import io
 from datetime import timedelta
 from typing import Any

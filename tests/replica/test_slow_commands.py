@@ -1,7 +1,5 @@
 """A command that pauses every replica, as the resize of a large dict does."""
 
-from __future__ import annotations
-
 from tests.replica.support import Caller, Group
 
 

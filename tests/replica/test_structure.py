@@ -1,7 +1,5 @@
 """The parts of a replica are given what they need, and never the `Replica` that owns them."""
 
-from __future__ import annotations
-
 import ast
 import graphlib
 import re

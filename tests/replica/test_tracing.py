@@ -1,7 +1,5 @@
 """A traced request is answered like any other, and says where its time went."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

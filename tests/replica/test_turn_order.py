@@ -1,7 +1,5 @@
 """Woken commands share rounds, and take effect in the order of their line. Three replicas, on a manual clock."""
 
-from __future__ import annotations
-
 import random
 from collections import deque
 

@@ -3,8 +3,6 @@
 Their states stay equal.
 """
 
-from __future__ import annotations
-
 import random
 import secrets
 from fractions import Fraction

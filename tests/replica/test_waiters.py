@@ -1,7 +1,5 @@
 """Whom the leader wakes, and how many guards that costs, on a manual clock."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

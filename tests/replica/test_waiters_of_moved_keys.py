@@ -1,7 +1,5 @@
 """A call that waits for a key is woken when the key leaves the shard, so that its client can follow the key."""
 
-from __future__ import annotations
-
 import pytest
 
 import rayraft

@@ -1,7 +1,5 @@
 """Run a real server with `programs/application.py`, and check what its workers wrote."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Workers of real servers use a gateway handle that was made before the fork. `Deployment.check` lists the checks."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """Fixtures for the tests that drive the state machines of shards directly."""
 
-from __future__ import annotations
-
 import pytest
 
 

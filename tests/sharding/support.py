@@ -1,7 +1,5 @@
 """An object that is spread over groups on a bad network, and somebody who spreads it anew meanwhile."""
 
-from __future__ import annotations
-
 import random
 import threading
 import time

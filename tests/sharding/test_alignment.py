@@ -1,7 +1,5 @@
 """Shards from different moments of a reshard are either refused, or hold every key exactly once."""
 
-from __future__ import annotations
-
 import io
 import itertools
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """What added and removed shards do with the class, and with the attributes that are not partitioned by key."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A call to all shards runs once, and in order with its caller's other commands, across a reshard."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

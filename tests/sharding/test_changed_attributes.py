@@ -1,7 +1,5 @@
 """A reshard is refused unless the hooks name each changed attribute, and the code that its error prints works."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A reshard is refused if commands have changed a global, which would stay behind in its shard."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

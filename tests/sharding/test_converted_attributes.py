@@ -1,7 +1,5 @@
 """Reshards keep the data of attributes that only their class's ``__getstate__`` can save."""
 
-from __future__ import annotations
-
 import csv
 import gc
 import io

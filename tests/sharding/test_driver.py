@@ -1,7 +1,5 @@
 """One driver at a time carries out the latest target, and a reshard that fails early changes nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A handle of an object that is spread over groups sends each call where its keys are."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import pickle

@@ -1,7 +1,5 @@
 """Idempotency keys follow their commands' rows between shards."""
 
-from __future__ import annotations
-
 import pytest
 
 import rayraft

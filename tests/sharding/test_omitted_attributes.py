@@ -1,7 +1,5 @@
 """Indexes, caches and buffers that are not part of the state follow the rows through a reshard."""
 
-from __future__ import annotations
-
 import copyreg
 import logging
 import re

@@ -1,7 +1,5 @@
 """Handles of an unsharded group keep working when it is sharded, and when shards are removed."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

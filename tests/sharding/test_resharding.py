@@ -1,7 +1,5 @@
 """Keys go to other groups while programs use them: no call is lost, done twice, or overtaken by a later one."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random
@@ -208,7 +206,7 @@ def test_planted_duplication_and_reordering_bugs_are_caught(
     for seed in range(40):  # a seed does not fix the schedule of the threads
         try:
             check_notes(seed)
-        except (AssertionError, RayraftError):
+        except AssertionError, RayraftError:
             return
     pytest.fail("40 seeds do not find it")
 

@@ -1,7 +1,5 @@
 """The round trips of a resharding plan, counted in virtual time."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import pairwise
 from random import Random

@@ -1,7 +1,5 @@
 """The router thread stops when nobody can use its work, and not before."""
 
-from __future__ import annotations
-
 import gc
 import threading
 from collections.abc import Iterator

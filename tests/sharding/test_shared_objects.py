@@ -1,12 +1,10 @@
 """A reshard never splits a mutable object in two, and lets rows share whatever cannot change."""
 
-from __future__ import annotations
-
 import enum
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from decimal import Decimal
 from functools import partial
 from ipaddress import ip_address
@@ -87,7 +85,7 @@ MUTABLE = {
     "method": [].append,
 }
 IMMUTABLE = {
-    "scalars": ("text", Decimal(1), datetime(2020, 1, 1), timezone.utc, frozenset({1}), ip_address("127.0.0.1")),
+    "scalars": ("text", Decimal(1), datetime(2020, 1, 1), UTC, frozenset({1}), ip_address("127.0.0.1")),
     "enum member": Color.RED,
     "code": (Account, len, closure_over, closure_over(1), partial(max, 1), logging.getLogger("bank")),
     "frozen dataclass": Frozen(Frozen((1, 2))),

@@ -1,7 +1,5 @@
 """The start plan on real state machines, killed at every step, with missing, foreign and older shards."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import count, islice
 from typing import Any
@@ -192,7 +190,7 @@ def test_restore_killed_at_any_step_is_finished_or_refused(before: int, after: i
                 check_complete("diary", manifest)
         try:
             store.start(None if before else after).check(after)
-        except (LostDisk, WrongDirectory):
+        except LostDisk, WrongDirectory:
             outcomes.append(False)
         else:
             outcomes.append(True)

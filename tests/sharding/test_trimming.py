@@ -1,7 +1,5 @@
 """A shard keeps only its own share of the rows that a constructor or a migration creates."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The upgrade plan on real state machines: interrupted, corrected, concurrent, and racing with a reshard."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterator
 from contextlib import suppress
 from itertools import islice

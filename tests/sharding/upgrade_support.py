@@ -1,7 +1,5 @@
 """Execute the operations of an upgrade on state machines, without Ray."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from rayraft.machine.api.decorators import marked_methods

@@ -4,8 +4,6 @@ Each host has its own network, host name, processes, ``/run`` and ``/tmp``. All 
 daemons and the jobs end when the machines are powered off.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """The batch script in `examples/deploy`, and its variants."""
 
-from __future__ import annotations
-
 from tests.docs.support import FILES
 
 RECIPE = FILES["kv.sbatch"]

@@ -1,7 +1,5 @@
 """The Slurm recipes in `examples/deploy` run as they are. The tests only add writes and reads to the programs."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """How `kv.sbatch` reacts to failures, on a real Slurm with a stand-in for `ray start`."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.slurm.cluster import HOME, HOSTS, Job, Slurm

@@ -1,7 +1,5 @@
 """The table of rules in `spec/README.md` names only actions that the models have."""
 
-from __future__ import annotations
-
 import re
 
 from tests.spec.tlc import SPEC

@@ -1,7 +1,5 @@
 """The script that checks the TLA+ models works, and its checks fit the models. `make spec` runs them all."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -5,8 +5,6 @@ synced part, zeros may follow (`preallocate_wal`), and newer files may be there 
 synced, has one of its earlier contents.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

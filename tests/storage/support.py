@@ -1,7 +1,5 @@
 """Helpers of the storage tests: a store on disk, entries for it, and ways to crash or damage it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """A backup file is either whole or refused, whichever of its bytes is damaged or missing."""
 
-from __future__ import annotations
-
 import io
 import os
 from pathlib import Path

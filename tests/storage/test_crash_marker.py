@@ -1,7 +1,5 @@
 """A node's record of the entries at which its processes have died, and how often. It outlives them."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """On macOS, a sync counts only once the drive's cache is flushed. A stand-in plays that system's ``fcntl``."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """The events of a node are kept for a week, and never stand in its way."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Small files are replaced as a whole, also when several processes write them at once."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -1,7 +1,5 @@
 """Bugs planted in the stores. The comparison of the store with a plain model must find each."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Recovery after the loss of a majority: what is kept, what is refused, and that the lost nodes stay away."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Recovery from damaged disks, above all from file-by-file copies of a running node."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import shutil

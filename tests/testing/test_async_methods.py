@@ -1,7 +1,5 @@
 """``async def`` commands, queries and timers run to their end in one step."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 

@@ -1,7 +1,5 @@
 """What `start` says about a constructor's background work, and about arguments that have changed."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from typing import Any

@@ -1,7 +1,5 @@
 """Timeouts under either name, durations as a timedelta, and renamed options, on objects that run without Ray."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import queue

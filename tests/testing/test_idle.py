@@ -1,7 +1,5 @@
 """`Sandbox.advance` waits for events that are in transit between threads, however slow those threads are."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """`rayraft.uuid4` and `rayraft.wall_time`."""
 
-from __future__ import annotations
-
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field

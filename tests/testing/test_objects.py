@@ -1,7 +1,5 @@
 """Objects, locks, queues and watches in a sandbox: the rules of a real group, restarts, and the clock."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import itertools

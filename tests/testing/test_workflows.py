@@ -1,10 +1,8 @@
 """Workflows in a sandbox: its threads execute started runs, and its clock ends their waits."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Any
 
 import pytest
@@ -121,7 +119,7 @@ def test_advancing_the_sandbox_clock_ends_a_step_retry_backoff(
 
 def test_run_delays_and_timeouts_follow_the_sandbox_clock(sandbox: Sandbox, coord: Any, kv: Any) -> None:
     sandbox.advance(days=100)
-    late = Flow(coord, "late", daily, kv, 1).start(datetime.fromtimestamp(sandbox.now() + DAY, timezone.utc))
+    late = Flow(coord, "late", daily, kv, 1).start(datetime.fromtimestamp(sandbox.now() + DAY, UTC))
     slow = Flow(coord, "slow", rayraft.receive).options(timeout=DAY).start()
     sandbox.advance(days=2)
     assert late.result(WAIT_TIMEOUT) == 1

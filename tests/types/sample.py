@@ -1,13 +1,10 @@
 """A program for type checkers, which is never run. Exactly the lines marked ``# wrong`` are errors."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any, TypeVar, assert_type
 
 import ray
-from typing_extensions import assert_type
 
 import rayraft
 from rayraft.testing import Sandbox

@@ -1,7 +1,5 @@
 """mypy and pyright, both strict, report exactly the mistakes in a sample program."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

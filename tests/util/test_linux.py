@@ -1,7 +1,5 @@
 """The kernel's features work, whatever this build of Python offers."""
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

@@ -1,7 +1,5 @@
 """A signal handler that raises leaves no lock held."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

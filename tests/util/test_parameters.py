@@ -1,7 +1,5 @@
 """Every public callable declares one name for an option, and accepts its old name and a timedelta for a duration."""
 
-from __future__ import annotations
-
 import ast
 import dataclasses
 import inspect

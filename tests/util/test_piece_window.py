@@ -1,7 +1,5 @@
 """Pieces follow the rate of the path, and not its delay."""
 
-from __future__ import annotations
-
 import pytest
 
 from rayraft.util.piece_window import MAX_PIECE_BYTES, MAX_PIECES_IN_FLIGHT, MAX_QUEUE_SECONDS, PieceWindow

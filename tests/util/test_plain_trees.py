@@ -1,7 +1,5 @@
 """The test for trees of built-in values."""
 
-from __future__ import annotations
-
 import sys
 from collections import OrderedDict
 from types import SimpleNamespace

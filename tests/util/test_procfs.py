@@ -1,7 +1,5 @@
 """Parsing /proc/PID/stat."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A redirected function stays the same object, with the same name, signature and pickle."""
 
-from __future__ import annotations
-
 import inspect
 import pickle
 import random

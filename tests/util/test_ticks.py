@@ -1,7 +1,5 @@
 """Timers that expire together."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

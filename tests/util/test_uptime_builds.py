@@ -1,7 +1,5 @@
 """The clock for leases works in a Python that was built with old system headers, and is not redirected."""
 
-from __future__ import annotations
-
 import runpy
 import sys
 import time

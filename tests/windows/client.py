@@ -1,7 +1,5 @@
 """Programs for the simulation. The arguments are a function's name and its URLs."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pickle

@@ -4,8 +4,6 @@ The standard library and the dependencies are imported first, because they would
 Afterwards, each system module keeps only names that it also has on Windows.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import importlib

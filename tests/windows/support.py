@@ -1,7 +1,5 @@
 """Run a program in the simulation of Windows."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

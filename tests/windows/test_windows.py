@@ -1,7 +1,5 @@
 """Gateway clients and the CLI in a simulation of Windows."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

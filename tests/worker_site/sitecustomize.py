@@ -4,8 +4,6 @@ Every node is a new worker, and Ray has each worker import packages that no node
 tests only get slower. A test of a worker's imports sets ``UNMODIFIED_WORKER`` in the runtime environment.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import sys

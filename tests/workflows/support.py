@@ -1,7 +1,5 @@
 """Steps, fixtures and in-process workers shared by the workflow tests."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,8 +1,6 @@
 """Compiled cron expressions, checked against cronsim and against the daylight saving rule."""
 
-from __future__ import annotations
-
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from itertools import islice, takewhile
 from zoneinfo import ZoneInfo
 
@@ -87,7 +85,7 @@ def test_compiled_cron_utc_offsets_match_zoneinfo_at_every_transition() -> None:
 
 
 def test_cron_finds_a_rare_date_and_returns_none_for_an_impossible_one() -> None:
-    leap_monday = datetime(2044, 2, 29, tzinfo=timezone.utc).timestamp()
+    leap_monday = datetime(2044, 2, 29, tzinfo=UTC).timestamp()
     assert compile_cron("0 0 * 2 MON#5", "UTC", NOW).next_tick(NOW) == leap_monday
     assert compile_cron("* * */31 2 MON#5", "Europe/Berlin", NOW).next_tick(NOW) is None
 

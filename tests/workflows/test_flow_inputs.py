@@ -1,7 +1,5 @@
 """Deleting history never deletes an input: messages return to the mailbox, and jobs to their queues."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Submitting, cancelling, timing out, listing and expiring workflow runs, and their children."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

@@ -1,7 +1,5 @@
 """Workflows that a client starts and awaits from another Python version."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable, Iterator

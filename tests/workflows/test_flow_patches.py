@@ -1,7 +1,5 @@
 """`rayraft.patched` in a run that has failed and cleaned up."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack
 from typing import Any

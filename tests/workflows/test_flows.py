@@ -1,7 +1,5 @@
 """Runs of functions: what is done stays done, whoever goes on."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import importlib

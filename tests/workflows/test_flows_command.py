@@ -1,7 +1,5 @@
 """`rayraft flows`: runs of functions, as people see them and deal with them."""
 
-from __future__ import annotations
-
 import json
 import time
 from concurrent.futures import CancelledError

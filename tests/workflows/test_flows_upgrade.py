@@ -1,7 +1,5 @@
 """`Flows.upgrade` moves the unfinished runs of a function to its current code."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`rayraft.get` and `rayraft.wait_ready` behave like ``ray.get`` and ``ray.wait``."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

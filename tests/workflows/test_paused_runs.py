@@ -1,7 +1,5 @@
 """A copy of a coordinator executes none of the runs that it inherits until they are resumed."""
 
-from __future__ import annotations
-
 import pickle
 import time
 from collections.abc import Iterator

@@ -1,12 +1,10 @@
 """Schedules: the coordinator's timers, and the `Scheduler` run that drives them on an earlier coordinator."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Any
 from unittest.mock import patch
 from zoneinfo import ZoneInfo
@@ -128,7 +126,7 @@ def world(group: Solo, processes: Processes, monkeypatch: pytest.MonkeyPatch) ->
 
 def test_schedule_creates_a_run_per_tick_even_without_workers(world: World) -> None:
     schedule = world.start(timezone="Asia/Tokyo")
-    assert schedule.next_run() == datetime(2027, 1, 15, 9, tzinfo=timezone.utc)
+    assert schedule.next_run() == datetime(2027, 1, 15, 9, tzinfo=UTC)
     world.advance(3 * HOUR)
     assert Flows(world.coord).counts() == {"resting": 1, "waiting": 3}
     assert world.ticks() == ["09:00", "10:00", "11:00"]

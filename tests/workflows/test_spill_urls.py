@@ -1,7 +1,5 @@
 """Results that spill to object storage are verified and deleted like those in a directory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

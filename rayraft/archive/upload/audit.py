@@ -3,8 +3,6 @@
 A *check* covers the records since the last one, and an *audit* everything that a restore of the latest state needs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial

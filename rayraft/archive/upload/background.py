@@ -1,17 +1,15 @@
 """Run the writer's slow requests beside its records, so that they delay neither the log nor the lease."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from rayraft.errors import ArchiveError
 from rayraft.util.backoff import Backoff
 
 T = TypeVar("T")
 # Starts a task, which never raises. The writer's next step should follow soon after the task ends.
-RunInBackground: TypeAlias = Callable[[Callable[[], None]], None]
+type RunInBackground = Callable[[Callable[[], None]], None]
 
 
 def run_inline(task: Callable[[], None]) -> None:

@@ -3,8 +3,6 @@
 Age is measured by `RecordHeader.elapsed`, so no wall clock can expire anything.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import islice

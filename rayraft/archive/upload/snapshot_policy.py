@@ -1,7 +1,5 @@
 """Decide when to upload a snapshot: when it saves a restore about as much time as loading it takes."""
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_right
 from collections.abc import Callable, Sequence

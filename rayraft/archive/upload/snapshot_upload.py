@@ -1,13 +1,10 @@
 """Upload a node's snapshot, one object at a time."""
 
-from __future__ import annotations
-
 import io
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import TypeAlias
 
 import google_crc32c
 import msgspec
@@ -21,7 +18,7 @@ from rayraft.storage.snapshot.file_format import HEADER_BYTES
 from rayraft.storage.snapshot.manifest import SnapshotFile, manifest_length, read_manifest
 
 # Returns a byte range of a local snapshot, like `SnapshotStore.read`. It runs outside the node's event loop.
-ReadSnapshot: TypeAlias = Callable[[SnapshotMeta, int, int], bytes]
+type ReadSnapshot = Callable[[SnapshotMeta, int, int], bytes]
 
 
 class SnapshotUpload:

@@ -1,7 +1,5 @@
 """The interface between the archive's writer and the leader whose log it uploads."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 

@@ -1,7 +1,5 @@
 """The sizes and intervals of the archive's writer that are not user options."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -5,8 +5,6 @@ creates at most one record, and hands slower work to ``run_in_background``. The 
 thread and in the simulator.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Run on a rayraft group the loads that the peers' own generators run on them."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import random

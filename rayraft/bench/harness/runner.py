@@ -1,11 +1,9 @@
 """Run loads on several systems, with the same warm-up for each and in alternating order."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 
 from rayraft.bench.load.bottleneck import collect_warnings
 from rayraft.bench.load.loops import CallStats
@@ -14,9 +12,7 @@ from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.report.metrics import Latency
 
-Side = TypeVar("Side")
-T = TypeVar("T")
-Rounds: TypeAlias = dict[tuple[str, str], list[CallStats]]  # by scenario key and system
+Rounds = dict[tuple[str, str], list[CallStats]]  # by scenario key and system
 # Rounds are short because machine speed drifts within minutes. All systems stay up, and are idle between their rounds.
 ROUND_SECONDS: Final = 1.0
 SEQUENTIAL_ROUND_SECONDS: Final = 0.3
@@ -39,7 +35,7 @@ def warm_up(stage: ProgressDisplay, seconds: float, *loads: Callable[[float], ob
             load(seconds)
 
 
-def alternate(
+def alternate[Side, T](
     stage: ProgressDisplay,
     title: str,
     sides: Iterable[Side],
@@ -56,7 +52,7 @@ def alternate(
     return results
 
 
-def compare_in_rounds(
+def compare_in_rounds[Side, T](
     plan: Plan,
     stage: ProgressDisplay,
     title: str,

@@ -1,18 +1,16 @@
 """The record that describes a section. The help, the checks and the warnings about ignored options all use it."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeAlias
+from typing import Any
 
 from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.report.results import Results
 from rayraft.errors import BadConfiguration
 
-SectionFunction: TypeAlias = Callable[[Plan, ProgressDisplay], Results]
+type SectionFunction = Callable[[Plan, ProgressDisplay], Results]
 
 
 @dataclass(frozen=True, slots=True)

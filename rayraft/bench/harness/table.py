@@ -1,13 +1,11 @@
 """Turn the rounds of a comparison into a table: each system's figures, and rayraft's ratios to the others."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import chain
 from statistics import median
-from typing import Final, TypeAlias
+from typing import Final
 
 from rayraft.bench.harness.runner import Rounds, Scenario
 from rayraft.bench.load.loops import CallStats
@@ -24,8 +22,8 @@ from rayraft.bench.report.metrics import (
 )
 from rayraft.bench.report.results import Results, Row
 
-Figures: TypeAlias = dict[str, Metric]  # by label
-FiguresBySystem: TypeAlias = Mapping[str, Sequence[Figures]]  # one item per round
+Figures = dict[str, Metric]  # by label
+type FiguresBySystem = Mapping[str, Sequence[Figures]]  # one item per round
 LATENCY_FIELDS: Final = {"p50": "p50", "p99": "p99", "p99.9": "p999", "max": "max"}  # by label
 SHAPE, RATE, SPREAD, SLOWDOWN, FAILED = "calls x puts", "ops/s", "spread", "p50 / 1 caller", "failed"
 ROUNDS_FOOTNOTE: Final = (

@@ -1,7 +1,5 @@
 """Start the clock of a load when all of its callers are ready, whether they are threads or Ray actors."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import sys
@@ -10,7 +8,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from itertools import count
 from operator import methodcaller
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 import ray
 
@@ -21,7 +19,7 @@ from rayraft.util.console import format_duration
 DISPATCH_SECONDS_PER_ACTOR: Final = 0.005  # time for the Ray call that announces the start
 SWITCH_SECONDS_PER_THREAD: Final = 0.0001
 
-Ready: TypeAlias = Callable[[], None]  # a caller calls it once it is set up; it returns when the clock has started
+type Ready = Callable[[], None]  # a caller calls it once it is set up; it returns when the clock has started
 
 
 class TimedRun:

@@ -9,8 +9,6 @@
 rayraft's links are faster than Ray remote calls, so rayraft can beat a baseline.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Collect warnings about a measurement, and detect when the load generator is what limits it."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator, Mapping

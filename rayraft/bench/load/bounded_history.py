@@ -1,7 +1,5 @@
 """A history for the linearizability check that stops growing, and reports how much it left out."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, fields
 from typing import Final

@@ -1,7 +1,5 @@
 """Blocking calls from separate processes, each with its own handle, which is how Ray tasks and actors call."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import time

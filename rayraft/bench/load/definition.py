@@ -1,7 +1,5 @@
 """The definition and results of a load: YCSB operations issued in one of several client styles."""
 
-from __future__ import annotations
-
 import enum
 import math
 import threading

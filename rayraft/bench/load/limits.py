@@ -1,7 +1,5 @@
 """Decide from measurements when a group has reached its peak, and what limits it. This module is pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple

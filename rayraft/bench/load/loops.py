@@ -1,7 +1,5 @@
 """Load generators for arbitrary calls: sequential, closed loop, pipelined and open loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random
@@ -13,7 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import cycle
 from queue import SimpleQueue
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 
 from rayraft.bench.load.barrier import Ready, TimedRun, in_event_loop
 from rayraft.bench.load.bottleneck import LATE_SEND_SECONDS, check_late_sends, watch_cpu
@@ -24,9 +22,8 @@ from rayraft.bench.report.wording import counted
 from rayraft.lab.stats import clock
 from rayraft.util.console import format_rate
 
-T = TypeVar("T")
-MeasuredCall: TypeAlias = Callable[[], Any]
-AddReply: TypeAlias = Callable[[tuple[float, Any]], object]  # takes a scheduled send time and a pending reply
+type MeasuredCall = Callable[[], Any]
+type AddReply = Callable[[tuple[float, Any]], object]  # takes a scheduled send time and a pending reply
 WARM_UP_CALLS: Final = 20  # unmeasured calls of each kind
 MAX_OVERRUN_FACTOR: Final = 2.0  # an open loop stops after this multiple of its duration, even if calls remain
 
@@ -136,7 +133,7 @@ def measure_in_coroutines(
     return CallStats.from_latencies(latencies, elapsed, errors)
 
 
-def pipelined(calls: Iterable[T], width: int) -> Iterator[T]:
+def pipelined[T](calls: Iterable[T], width: int) -> Iterator[T]:
     """Keep ``width`` calls in flight, yielding the oldest for the caller to wait on.
 
     ``calls`` is a lazy iterator: taking its next item sends a call.
@@ -150,7 +147,7 @@ def pipelined(calls: Iterable[T], width: int) -> Iterator[T]:
         yield in_flight.popleft()
 
 
-def pipelined_throughput(send: Callable[[], T], wait: Callable[[T], Any], width: int, seconds: float) -> float:
+def pipelined_throughput[T](send: Callable[[], T], wait: Callable[[T], Any], width: int, seconds: float) -> float:
     """Keep ``width`` calls in flight for ``seconds`` and return the replies per second."""
     count, begin = 0, clock()
 

@@ -1,7 +1,5 @@
 """Open-loop puts at one offered load, and the test for saturation."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """Puts that are prepared before the clock starts and recorded in bulk, to reduce benchmark overhead."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Read Java properties files, keeping each property's line number for error messages."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Run a load against a replicated key-value store, with one or more writers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc
@@ -15,7 +13,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import Context
 from functools import partial
 from itertools import chain, islice
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 
 from rayraft.bench.load.barrier import Ready, TimedRun, in_event_loop
 from rayraft.bench.load.bottleneck import LATE_SEND_SECONDS, check_cpu, check_errors, check_late_sends, warn
@@ -35,16 +33,15 @@ from rayraft.bench.load.ycsb import Operation, generate_operations, generate_sca
 from rayraft.errors import ClientClosed
 from rayraft.lab.stats import clock
 
-T = TypeVar("T")
 PROGRESS_INTERVAL_SECONDS: Final = 0.1
 CLOSED_LOOP_KEY_SET_SIZE: Final = 32  # puts prepared together; smaller sets cost up to 20% of the throughput
 MAX_UNUSED_KEY_FRACTION: Final = 0.05
 KEY_SETS_IN_FLIGHT: Final = 16  # number of sets that a pipeline's in-flight puts are split into
 
-Reply: TypeAlias = "tuple[Any, Exception | None] | None"  # None before the first call
+type Reply = "tuple[Any, Exception | None] | None"  # None before the first call
 # A sequential caller that does no I/O itself: it yields a handle method with its arguments and receives the `Reply`.
 # This lets threads, coroutines and pipelines share the bookkeeping.
-CallGenerator: TypeAlias = Generator[tuple[Any, tuple[Any, ...]], Any, None]
+type CallGenerator = Generator[tuple[Any, tuple[Any, ...]], Any]
 
 
 def run_load(
@@ -74,7 +71,7 @@ def prepare_load(
     return partial(run.measure, [one.write for one in writers])
 
 
-def run_with_action(
+def run_with_action[T](
     handle: Any,
     load: Load,
     verifier: WriteVerifier,
@@ -160,7 +157,7 @@ class LoadRun(TimedRun):
         return LoadResult(load, self.started_at, seconds, recorder, cpu_seconds)
 
 
-def _primed(stream: Iterator[T]) -> Iterator[T]:
+def _primed[T](stream: Iterator[T]) -> Iterator[T]:
     """Draw the first item now. That builds the stream's tables, which takes a second for a million records."""
     return chain([next(stream)], stream)
 

@@ -1,7 +1,5 @@
 """Measure what a process and its machine use during a load. Nodes import this module, so it must stay light."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

@@ -6,8 +6,6 @@ and records one key in `HISTORY_SAMPLE_INTERVAL`, which barely affects its resul
 `HISTORY_SPAN` operations, and its report says so. Stale reads and lost writes are detected for all keys, at all times.
 """
 
-from __future__ import annotations
-
 import random
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -15,8 +15,6 @@ W (not YCSB)  100% update                            zipfian
 A record is one value that holds all of its fields, so every operation reads or writes whole records.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 import random

@@ -1,7 +1,5 @@
 """Interpret the properties of YCSB's CoreWorkload, from a file of YCSB or go-ycsb, or from ``-p`` options."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable, Mapping, Sequence

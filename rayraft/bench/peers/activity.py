@@ -1,7 +1,5 @@
 """Count what a system does besides serving calls: elections, snapshots and compactions."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """Runs DBOS, the workflow engine that rayraft is compared with, in its own process on a temporary Postgres."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib.util
 import os
@@ -47,7 +45,7 @@ def start_dbos(directory: Path) -> Iterator[WorkflowEngine]:
     def ask(**question: Any) -> Any:
         try:
             return application.ask(question)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             raise RayraftError(f"DBOS failed: {log.read_text().strip()[-500:]}") from None
 
     with contextlib.ExitStack() as stack:

@@ -1,7 +1,5 @@
 """Find the etcd server to compare with, and its version."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil
@@ -23,7 +21,7 @@ def etcd_version(command: str) -> str:
     """Return a version such as 3.5.16, or an empty string if ``command`` does not run etcd."""
     try:
         ended = subprocess.run([command, "--version"], stdin=subprocess.DEVNULL, capture_output=True, timeout=30)
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return ""
     found = re.match(rb"etcd Version: ([\w.+-]+)", ended.stdout)
     return found[1].decode() if found else ""

@@ -1,7 +1,5 @@
 """Build etcd's load generator, offline, from the etcd sources in a GOPATH."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Clients outside the Ray cluster, and the servers that they go through. Each is a process on loopback."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket
@@ -85,7 +83,7 @@ def _serve(
     def ask(load: dict[str, Any]) -> Any:
         try:
             return client.ask(load)
-        except (OSError, ValueError):  # it has exited
+        except OSError, ValueError:  # it has exited
             raise RayraftError(f"the {name} client failed: {log.read_text().strip()[-500:]}") from None
 
     with contextlib.ExitStack() as stack:

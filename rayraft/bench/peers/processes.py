@@ -3,8 +3,6 @@
 They run either all on this machine, or one on each machine that hosts a rayraft node.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -15,7 +13,7 @@ import subprocess
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import ray
 
@@ -32,14 +30,13 @@ PEER_CLUSTER_SIZE: Final = 3
 LOOPBACK: Final = "127.0.0.1"
 START_TIMEOUT_SECONDS: Final = 60.0
 STOP_TIMEOUT_SECONDS: Final = 15.0
-T = TypeVar("T")
 
 
 class NotInstalled(RayraftError):
     """A system to compare with, such as etcd, cannot be run here. The message says what is missing."""
 
 
-def wait_until_up(name: str, attempt: Callable[[], T]) -> T:
+def wait_until_up[T](name: str, attempt: Callable[[], T]) -> T:
     """Retry ``attempt`` until it returns a truthy value, and return it. Raises NotInstalled on timeout."""
     deadline = time.monotonic() + START_TIMEOUT_SECONDS
     while time.monotonic() < deadline:

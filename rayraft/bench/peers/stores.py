@@ -3,8 +3,6 @@
 They have no load generator: the processes that call rayraft also call them, through a `StoreClient`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib.util
 import secrets

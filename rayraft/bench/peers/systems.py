@@ -8,8 +8,6 @@ The load generators are in `clients/`. etcd uses a compiled Go client, which run
 rayraft's callers. PySyncObj generates load inside its leader process, which is its fastest mode.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib.util
 import json

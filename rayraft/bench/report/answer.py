@@ -1,7 +1,5 @@
 """The few sentences that answer a run: its latency and throughput, and whether a write was lost."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final

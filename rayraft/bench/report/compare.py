@@ -7,8 +7,6 @@ smallest possible p-value is 0.10 with three repeats per run and 0.03 with four,
 four repeats.
 """
 
-from __future__ import annotations
-
 import html
 import json
 import sys
@@ -18,7 +16,7 @@ from itertools import combinations, count
 from math import comb
 from pathlib import Path
 from random import Random
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import msgspec
 from rich.console import Console
@@ -38,7 +36,7 @@ SIGNIFICANCE_LEVEL: Final = 0.05
 TOO_FEW_REPEATS_VERDICT: Final = "too few repeats to tell"
 NUMBER_COLUMNS_WIDTH: Final = 56
 MAX_PERMUTATIONS: Final = 200_000  # beyond this, assignments are sampled at random
-SavedRunSource: TypeAlias = "str | Path | Mapping[str, Any]"  # a file, or its parsed content
+type SavedRunSource = "str | Path | Mapping[str, Any]"  # a file, or its parsed content
 
 
 @dataclass(frozen=True, slots=True)

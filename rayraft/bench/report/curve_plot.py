@@ -1,7 +1,5 @@
 """Plot latency against throughput. The input is the JSON of a run, so stored results can be redrawn."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from statistics import median
 from typing import Any, Final, NamedTuple

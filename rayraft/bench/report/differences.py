@@ -3,8 +3,6 @@
 Everything that a run records is compared unless it is excluded here, so a new field needs no change to this file.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterator, Mapping

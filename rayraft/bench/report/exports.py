@@ -1,20 +1,18 @@
 """Write results for other tools: CSV, and latency histograms in HdrHistogram's log format."""
 
-from __future__ import annotations
-
 import csv
 import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 from rayraft.bench.report.metrics import Latency, Metric
 from rayraft.bench.report.results import Results
 from rayraft.errors import BadConfiguration
 
-Repeats: TypeAlias = Sequence[Mapping[str, Results]]
+type Repeats = Sequence[Mapping[str, Results]]
 CSV_COLUMNS: Final = ("section", "repeat", "row", "column", "metric", "value", "unit", "samples")
 LOWER_BOUND_WARNING: Final = "This is a lower bound: the load limited it, so the group may be faster."
 MAX_NANOSECONDS: Final = 24 * 3600 * 10**9

@@ -1,7 +1,5 @@
 """The description of a measured group, as its nodes gave it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """A latency histogram whose size depends on the range of the durations, not on their number."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections import Counter

@@ -1,7 +1,5 @@
 """The machines that ran a benchmark, and warnings about their state."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 

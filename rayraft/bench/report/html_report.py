@@ -1,7 +1,5 @@
 """Render results as HTML, for notebooks and for the self-contained report of `rayraft bench --html`."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

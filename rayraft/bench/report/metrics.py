@@ -1,7 +1,5 @@
 """Benchmark metrics: single values, their series over the repeats, and latency distributions."""
 
-from __future__ import annotations
-
 import enum
 import functools
 import math
@@ -21,7 +19,7 @@ QUANTILES: Final = (0, 1, 5, *range(10, 100, 10), 95, 98, 99, 99.5, 99.9, 99.99,
 LOWER_BOUND_MARK: Final = "≥"
 
 
-class Unit(str, enum.Enum):
+class Unit(enum.StrEnum):
     PER_SECOND = "1/s"
     PER_MINUTE = "1/min"
     SECONDS = "s"

@@ -1,12 +1,10 @@
 """The comparison of group sizes that a report opens with, combined over the repeats."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import pairwise
 from statistics import median
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from rayraft.bench.report.compare import SIGNIFICANCE_LEVEL, min_p_value, min_repeats, p_value
 from rayraft.bench.report.exports import Repeats
@@ -17,7 +15,7 @@ from rayraft.bench.report.sizes import sizes_results
 from rayraft.bench.report.wording import counted
 from rayraft.bench.section_keys import split_size
 
-Size: TypeAlias = Mapping[str, Any]
+type Size = Mapping[str, Any]
 MEASURED_KEYS: Final = ("p50", "p99", "peak", "quorum_round_trip", "sync")
 MAIN_FIGURES: Final = ("p50", "p99", "rate")  # the last part of their names
 MAX_COLUMNS: Final = 6

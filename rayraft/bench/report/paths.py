@@ -1,7 +1,5 @@
 """Where the timed calls of a group went, and what happened to the group while they were timed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

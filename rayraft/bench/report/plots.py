@@ -1,7 +1,5 @@
 """Plot results as PNGs narrow enough for a small screen."""
 
-from __future__ import annotations
-
 import math
 import textwrap
 from collections.abc import Iterator, Mapping, Sequence

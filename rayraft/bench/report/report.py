@@ -1,7 +1,5 @@
 """The results of a benchmark run, for the CLI, notebooks and Python callers."""
 
-from __future__ import annotations
-
 import json
 import platform
 import tempfile

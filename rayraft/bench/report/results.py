@@ -1,7 +1,5 @@
 """A section's results as rows of metrics, the input for tables, reports and plots."""
 
-from __future__ import annotations
-
 import io
 import math
 import re
@@ -9,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from html import escape as escape_html
 from statistics import median
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from rich.console import Console
 from rich.markup import escape
@@ -25,7 +23,7 @@ TEXT_WIDTH: Final = 100
 TOO_FEW_SAMPLES_FOOTNOTE: Final = "-: too few samples; p50 needs 2, p95 20, p99 100 and p99.9 1,000"
 NUMBER: Final = re.compile(r"\d[\d,.]*")
 TOTAL_COLUMNS: Final = ("errors", "failed", "failed calls", "late")  # a median would hide one bad repeat
-CellsByColumn: TypeAlias = Mapping[str, "Metric | str"]  # by column
+type CellsByColumn = Mapping[str, "Metric | str"]  # by column
 
 
 class Row(NamedTuple):

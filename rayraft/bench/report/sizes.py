@@ -1,7 +1,5 @@
 """The comparison of group sizes: one row per size. The input is JSON, so stored results can be shown again."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Plot throughput and latency against the number of nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 

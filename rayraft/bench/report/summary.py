@@ -1,7 +1,5 @@
 """The base of summaries that take any number of samples, from several threads, in bounded memory."""
 
-from __future__ import annotations
-
 import abc
 import threading
 from collections.abc import Iterable

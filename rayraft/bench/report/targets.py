@@ -1,7 +1,5 @@
 """The "target" and "met" columns of the `archive` and `disk` sections."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from rayraft.bench.report.metrics import Unit

@@ -1,7 +1,5 @@
 """Phrases that the benchmark's tables and progress messages share."""
 
-from __future__ import annotations
-
 
 def counted(count: int, noun: str) -> str:
     """Return a count with its noun, such as "1 node" or "4 client processes"."""

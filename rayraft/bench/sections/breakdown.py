@@ -1,7 +1,5 @@
 """The `breakdown` section: put latency by span, with and without concurrent load, next to etcd's total."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial

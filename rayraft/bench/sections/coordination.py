@@ -1,7 +1,5 @@
 """The `coordination` section: locks, queues and watches."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io

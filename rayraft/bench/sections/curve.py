@@ -1,11 +1,9 @@
 """The `curve` section: a summary of each group size, and its latency against throughput beside etcd's."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, fields, replace
 from itertools import count
-from typing import Final, TypeAlias
+from typing import Final
 
 from rayraft.bench.load.bottleneck import collect_warnings
 from rayraft.bench.load.loops import CallStats
@@ -32,7 +30,7 @@ USUAL_POINTS: Final = 14
 USUAL_PEAK_ROUNDS: Final = 2
 USUAL_SETUP_SECONDS: Final = 12.0
 USUAL_SECONDS_PER_RECORD: Final = 0.0002  # for all the passes that load the records and read them back
-OpenLoop: TypeAlias = Callable[[float, float, Phase], CallStats]  # takes the rate and the duration
+type OpenLoop = Callable[[float, float, Phase], CallStats]  # takes the rate and the duration
 
 
 @dataclass(frozen=True, slots=True)

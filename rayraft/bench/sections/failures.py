@@ -1,7 +1,5 @@
 """The client-visible impact of leader failover, snapshots and node recovery."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field

@@ -1,7 +1,5 @@
 """The durable workflow (`rayraft.Flow`) measurements of the `coordination` section."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import signal

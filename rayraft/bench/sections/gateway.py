@@ -1,7 +1,5 @@
 """The `gateway` section: puts from outside the Ray cluster, beside Ray Client and etcd with TLS."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rayraft.bench.harness.runner import Rounds, Scenario, round_summaries, run_scenarios

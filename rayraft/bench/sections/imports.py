@@ -1,7 +1,5 @@
 """The `imports` section: how long a new process takes to load rayraft, and a new group to start."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

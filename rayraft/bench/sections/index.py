@@ -1,7 +1,5 @@
 """All sections, with the options that each one applies."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rayraft.bench.harness.section import Section, SectionFunction

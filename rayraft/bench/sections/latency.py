@@ -1,7 +1,5 @@
 """Latency sections: sequential calls, open-loop load up to saturation, and each read mode."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

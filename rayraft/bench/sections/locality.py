@@ -3,8 +3,6 @@
 rayraft moves its leader to them. etcd is measured both with its leader elsewhere and with its leader moved by hand.
 """
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Resource usage: memory and disk, write amplification, and the cost of idle groups."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

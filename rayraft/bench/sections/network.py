@@ -4,8 +4,6 @@ The client runs on its own machine. rayraft and etcd share three other machines,
 that is closest to the client.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Find a group's peak throughput by doubling the number of caller processes until it stops rising."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The `peers` section: rayraft, etcd and PySyncObj in alternating rounds, on the same machines and values."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from statistics import median

@@ -1,7 +1,5 @@
 """The `processes` section: the same load from a growing number of client processes across all machines."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Sharded objects: scaling with the number of machines, and resharding under load."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Measure one row of the comparison of group sizes: one caller's latency, the peak, and what explains them."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable

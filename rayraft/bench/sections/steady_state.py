@@ -1,7 +1,5 @@
 """The `steady-state` section: one long run per system, which includes its snapshots and compactions."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace

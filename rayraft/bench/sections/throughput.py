@@ -1,7 +1,5 @@
 """Throughput sections: puts by client style, value size and group size."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, replace
 from typing import Final

@@ -4,8 +4,6 @@
 with its own local Ray cluster.
 """
 
-from __future__ import annotations
-
 import contextlib
 import multiprocessing
 import os
@@ -110,11 +108,11 @@ def _driver(plan: Plan, variables: Mapping[str, str]) -> Iterator[Connection]:
         yield near
 
 
-def _ask(driver: Connection, measure: Callable[[GroupUnderTest, Plan], T], plan: Plan) -> T:
+def _ask[T](driver: Connection, measure: Callable[[GroupUnderTest, Plan], T], plan: Plan) -> T:
     try:
         driver.send((measure, plan))
         result: T = driver.recv()
-    except (EOFError, OSError):
+    except EOFError, OSError:
         raise RayraftError("a driver process of the tls section has exited: see its output above") from None
     return result
 

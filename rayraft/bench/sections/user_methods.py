@@ -1,7 +1,5 @@
 """Benchmark the methods of a user's object."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, deque
 from collections.abc import Callable

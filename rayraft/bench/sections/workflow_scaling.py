@@ -1,7 +1,5 @@
 """How the cost of a workflow grows with its size: the rows of the `workflows` section that have no peer."""
 
-from __future__ import annotations
-
 import math
 import secrets
 import time

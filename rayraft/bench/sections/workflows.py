@@ -1,7 +1,5 @@
 """The `workflows` section: step latency and throughput of durable workflows, in alternating rounds with DBOS."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import secrets

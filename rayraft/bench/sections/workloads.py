@@ -1,7 +1,5 @@
 """The `ycsb` section: built-in YCSB workloads and YCSB workload files."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import random

@@ -1,7 +1,5 @@
 """`rayraft bench`: run benchmarks and compare their results."""
 
-from __future__ import annotations
-
 import copy
 import inspect
 import shlex

@@ -1,7 +1,5 @@
 """`rayraft chaos`: injects faults into a group that runs on several simulated machines."""
 
-from __future__ import annotations
-
 import secrets
 import sys
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """`rayraft demo`: kill a group's leader under load."""
 
-from __future__ import annotations
-
 import enum
 from pathlib import Path
 from typing import Annotated

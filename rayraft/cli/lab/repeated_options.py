@@ -1,7 +1,5 @@
 """Handle an option that is given more than once. The parser alone would silently keep its last value."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Collection
 from typing import Any

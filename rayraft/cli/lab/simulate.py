@@ -1,7 +1,5 @@
 """`rayraft simulate` runs the simulator, and `rayraft check-history` checks histories for linearizability."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import sys

@@ -3,8 +3,6 @@
 Start with `alerts.yml`, the alert rules. `dashboard.py` builds the dashboard, and the command is below.
 """
 
-from __future__ import annotations
-
 import json
 from importlib import resources
 from pathlib import Path

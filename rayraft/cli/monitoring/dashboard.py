@@ -1,7 +1,5 @@
 """The Grafana dashboard."""
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 PANELS_PER_ROW: Final = 3

@@ -3,8 +3,6 @@
 Start with `polling.py`, which builds the state that `server.py` serves and `page.html` renders.
 """
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 import webbrowser

@@ -1,7 +1,5 @@
 """Describes the machines of each entry in the web UI."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

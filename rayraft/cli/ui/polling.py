@@ -1,7 +1,5 @@
 """Polls the nodes of all groups, builds the state that the web UI shows, and serves its queries and actions."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

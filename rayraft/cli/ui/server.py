@@ -1,7 +1,5 @@
 """Serves the web UI on the loopback address and handles its actions."""
 
-from __future__ import annotations
-
 import json
 import secrets
 from collections.abc import Callable

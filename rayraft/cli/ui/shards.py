@@ -1,7 +1,5 @@
 """Aggregates the shards of a sharded object into a single web UI entry."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import zip_longest
 from typing import Any

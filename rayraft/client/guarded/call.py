@@ -1,7 +1,5 @@
 """One call of a waiting method, which may be sent several times but takes effect at most once."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

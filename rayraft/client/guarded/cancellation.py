@@ -1,7 +1,5 @@
 """Postpone a task's cancellation, so that the task first receives the result of a command that it could not stop."""
 
-from __future__ import annotations
-
 import asyncio
 from asyncio import _get_running_loop as running_loop
 from typing import Any

@@ -1,7 +1,5 @@
 """Park a client's calls whose guards are false, outside its ordered pipeline, and resend them when they are woken."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import queue

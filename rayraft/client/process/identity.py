@@ -1,7 +1,5 @@
 """Globally unique process names, and a local check for whether a named process has exited."""
 
-from __future__ import annotations
-
 import calendar
 import contextlib
 import hashlib
@@ -130,6 +128,6 @@ def _start_time_from_ps(process: int) -> int | None:
         state, _, month, day, clock, year = listed.stdout.split()
         # Avoid `strptime`, which expects month names in the application's locale.
         started = calendar.timegm((int(year), _MONTHS.index(month) + 1, int(day), *map(int, clock.split(":"))))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return 0 if state.startswith("Z") else started

@@ -4,8 +4,6 @@ Ctrl-C wakes a blocked thread, but `ray.cancel` does not. For a task it only set
 when the main thread next runs, and for an actor method it sets a flag in Ray.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

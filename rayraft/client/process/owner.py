@@ -1,7 +1,5 @@
 """The token that tells apart the calls of handles that share a client (`rayraft.client.process.pool`)."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable
 from typing import Any

@@ -4,8 +4,6 @@ Unlike a handle that was passed to the process (`rayraft.client.process.shared_c
 were its own: closing it fails its pending calls and watches, and no others.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Hashable
 from functools import partial

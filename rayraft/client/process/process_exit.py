@@ -1,7 +1,5 @@
 """The one exit hook of a process, and the ways in which a process ends without running `atexit` handlers."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import logging

@@ -1,10 +1,8 @@
 """How a handle gets its client, and a new one after a fork or a restart."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable
-from typing import Any, TypeAlias
+from typing import Any
 
 from rayraft.client.client import Client, KeepAlive
 from rayraft.client.config import ClientConfig
@@ -18,7 +16,7 @@ from rayraft.util.per_process import current_process
 DEFAULT_TIMEOUT_S = 30.0
 HANDLE_CLOSED_MESSAGE = "this handle was closed: get a new one with rayraft.connect(name)"
 
-ClientFactory: TypeAlias = Callable[[float], tuple[Client, KeepAlive]]  # takes a timeout in seconds
+type ClientFactory = Callable[[float], tuple[Client, KeepAlive]]  # takes a timeout in seconds
 
 
 class ClientProvider:

@@ -1,7 +1,5 @@
 """Tells whether the running asyncio task has just been resumed by the reply to its own call."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from asyncio import _get_running_loop as running_loop

@@ -1,7 +1,5 @@
 """The clients that all handles passed to this process share, whether they use Ray or a gateway."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Hashable
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A unit of work is a Ray task, an actor method or a web request. Its asyncio task
 command from outside any running unit counts for all units that were running when it was sent.
 """
 
-from __future__ import annotations
-
 import sys
 from contextvars import ContextVar
 from itertools import count

@@ -1,7 +1,5 @@
 """A client's pending calls, and the admission control that limits them."""
 
-from __future__ import annotations
-
 import time
 
 from rayraft.client.config import MAX_REQUEST_BYTES, ClientConfig

@@ -1,8 +1,6 @@
 """The record of a lone blocking call, which needs no packet and no place in a lane if its reply comes soon."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
@@ -23,7 +21,7 @@ _FIRST_ATTEMPT = 1
 _OK = int(Status.OK)
 
 
-DirectRoute: TypeAlias = tuple[CallLane, NodeId, int, float]  # see `Pipeline._find_direct_route`
+type DirectRoute = tuple[CallLane, NodeId, int, float]  # see `Pipeline._find_direct_route`
 
 
 class DirectCall(Struct, eq=False):

@@ -1,7 +1,5 @@
 """Fetch a reply that a node has deferred, in chunks (`rayraft.machine.wire.chunks`)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """A lane: the queued and in-flight calls of one kind (commands, or queries at one consistency level)."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable, Sequence

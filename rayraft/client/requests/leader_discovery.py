@@ -6,8 +6,6 @@ Watch responses also list the members, so the client can look up a new node befo
 which resolves node addresses, may be down.
 """
 
-from __future__ import annotations
-
 import random
 import struct
 from collections.abc import Callable, Collection, Sequence

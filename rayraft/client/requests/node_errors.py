@@ -1,7 +1,5 @@
 """Track why nodes are failing to serve calls, so that timeout errors can explain the cause."""
 
-from __future__ import annotations
-
 import copy
 from collections import defaultdict
 from typing import NamedTuple

@@ -9,14 +9,11 @@ that wait blocks the event loop.
 A streamed query (`rayraft.client.requests.streaming`) is not tracked here, because its place in the lane orders it.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from contextvars import ContextVar
 from time import monotonic
 from types import MappingProxyType
-from typing import TypeVar
 from weakref import ref
 
 from msgspec import Struct
@@ -29,7 +26,6 @@ from rayraft.client.requests.node_errors import NodeErrors
 from rayraft.client.results import Packet
 from rayraft.machine.wire.requests import Consistency
 
-Tracked = TypeVar("Tracked")
 MAX_COPIED_PACKETS = 32
 
 
@@ -180,11 +176,11 @@ def wait_for_earlier_calls(packets: Iterable[Packet], timeout_s: float, node_err
             )
 
 
-def _without_completed(pending: Mapping[ref[Packet], Tracked]) -> dict[ref[Packet], Tracked]:
+def _without_completed[Tracked](pending: Mapping[ref[Packet], Tracked]) -> dict[ref[Packet], Tracked]:
     return {key: own for key, own in pending.items() if (packet := key()) is not None and not packet.done}
 
 
-def _drop_completed(pending: dict[ref[Packet], Tracked]) -> dict[ref[Packet], Tracked]:
+def _drop_completed[Tracked](pending: dict[ref[Packet], Tracked]) -> dict[ref[Packet], Tracked]:
     """Return a copy of the rest, which the calls of a finalizer cannot change."""
     for key in [*pending]:
         if (packet := key()) is None or packet.done:

@@ -8,8 +8,6 @@ The requests are spaced in time rather than limited by a window, because a burst
 and leave the next call waiting for a whole round trip.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from math import inf

@@ -11,8 +11,6 @@
 - The *direct path* (`Pipeline.call`) sends a lone blocking call at once. All others take the *general path*.
 """
 
-from __future__ import annotations
-
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Retry state and exponential backoff, shared by requests and long polls."""
 
-from __future__ import annotations
-
 import time
 
 from msgspec import Struct

@@ -1,7 +1,5 @@
 """Send a client's queued packets as requests, retry them, and deliver the replies."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """A client's session, in which the group applies each numbered request once."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from math import inf

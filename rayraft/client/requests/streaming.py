@@ -1,7 +1,5 @@
 """Send lookups among the commands that they follow (`rayraft.machine.streamed_queries`), and take them out again."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import count, groupby
 from time import monotonic

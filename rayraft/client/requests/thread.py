@@ -1,7 +1,5 @@
 """The client's background thread, which retries requests and runs callbacks."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import queue

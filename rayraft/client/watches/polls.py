@@ -1,7 +1,5 @@
 """Long polls for feed events or wakeups. Each goes to the leader and is retried until it gets a response."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time
@@ -10,7 +8,6 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
-from typing import TypeAlias
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -38,7 +35,7 @@ STOPPED_WARNING = (
     "timeout passes: %s"
 )
 
-PollCallback: TypeAlias = Callable[[PollResponse | BaseException], None]
+type PollCallback = Callable[[PollResponse | BaseException], None]
 
 
 class PendingPoll(RetryState, weakref=True):

@@ -1,7 +1,5 @@
 """`rayraft.watch`: stream the changes that a replicated object publishes."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial

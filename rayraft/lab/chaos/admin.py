@@ -3,8 +3,6 @@
 They run in a Ray driver on one of the machines.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from functools import partial

@@ -5,8 +5,6 @@ token from which its values are derived. The history treats the whole block as t
 check detects a block that is stale, torn or damaged. A hash tag keeps each block in one shard.
 """
 
-from __future__ import annotations
-
 import random
 from concurrent.futures import ThreadPoolExecutor
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """Run a second process with a node's identity on a copy of its disk. This runs in a driver on one of the machines."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Final

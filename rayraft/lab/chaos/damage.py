@@ -1,7 +1,5 @@
 """Corrupt a node's files by flipping bits, as failing hardware does. The node may be running."""
 
-from __future__ import annotations
-
 import enum
 import os
 from pathlib import Path
@@ -51,7 +49,7 @@ def _flip_hard_state(node: Path) -> Path:
             begin = offset + len(_HARD_STATE_PUT) + 1
             try:
                 unpack(HARD_STATE, data[begin : begin + data[begin - 1]])
-            except (BadRecord, IndexError):
+            except BadRecord, IndexError:
                 offset = data.rfind(_HARD_STATE_PUT, 0, offset)
                 continue
             flip_bit(path, begin + data[begin - 1] - 1)

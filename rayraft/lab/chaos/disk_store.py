@@ -1,7 +1,5 @@
 """The two class versions of `rayraft.lab.chaos.store`, with their data on disk."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rayraft.lab.chaos.store import CountingStore, Store

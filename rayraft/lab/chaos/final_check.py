@@ -1,7 +1,5 @@
 """The checks at the end of a chaos run. A check that fails to complete is unfinished, which is not a violation."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Iterator

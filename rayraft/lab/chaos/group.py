@@ -1,7 +1,5 @@
 """The replicated object of a chaos run, observed through journals that faults cannot affect."""
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 import threading

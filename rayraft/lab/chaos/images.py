@@ -1,7 +1,5 @@
 """Copy a node's directory and put the copy back, as a volume snapshot or a mistaken mount does."""
 
-from __future__ import annotations
-
 import secrets
 import shutil
 import subprocess

@@ -4,8 +4,6 @@ All clients work during the same share of each period and rest for the remainder
 keeps their calls concurrent at any rate. The run publishes the share in a file; without that file, nothing rests.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

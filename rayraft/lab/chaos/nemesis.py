@@ -1,7 +1,5 @@
 """Inject scheduled faults into the machines, and undo them."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random
@@ -12,7 +10,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeVar
 
 from rayraft.errors import LostDisk, StorageError, WrongDirectory
 from rayraft.lab.chaos import admin, images
@@ -70,10 +68,10 @@ class Injection:
         )
 
 
-FunctionWithArguments: TypeAlias = tuple[Any, ...]  # a function and its arguments
+type FunctionWithArguments = tuple[Any, ...]  # a function and its arguments
 # Injects a fault, yields the name of its target, and undoes it. An interrupted run skips the undo, because its machines
 # are destroyed.
-FaultGenerator: TypeAlias = Iterator[str]
+type FaultGenerator = Iterator[str]
 
 
 class Nemesis:

@@ -6,14 +6,12 @@ Timestamps come from the monotonic clock, which all machines share.
 2. If an operation has no recorded reply, it is unknown whether it took effect.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, ClassVar, TypeAlias
+from typing import Any, ClassVar
 
 import msgspec
 
@@ -66,7 +64,7 @@ class WorkRecord(msgspec.Struct, frozen=True, tag="worked", omit_defaults=True):
     began: float = 0.0
 
 
-Record: TypeAlias = Call | NodeObservation | WorkRecord
+Record = Call | NodeObservation | WorkRecord
 
 
 class Journal:

@@ -1,7 +1,5 @@
 """The report of a chaos run: summary tables, a JSON file and a timeline plot."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A chaos run: start the machines, a group and clients, inject faults, and return the outcome."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import threading

@@ -4,8 +4,6 @@ A fault's target is chosen at injection time, because the leader is not known in
 possible targets.
 """
 
-from __future__ import annotations
-
 import enum
 import random
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The per-machine agent (station): clients that record their history, and an observer of the local nodes."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

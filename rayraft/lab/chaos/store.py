@@ -3,8 +3,6 @@
 The class has two versions with different state layouts. Each upgrade switches the group to the other version.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from rayraft.machine.api.decorators import command

@@ -1,7 +1,5 @@
 """Make a sync fail in a running process, using strace to inject the error."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -5,8 +5,6 @@ have been acknowledged twice, and a lock's fencing tokens must have increased wi
 finished without a client waiting on it, and each step must have returned the same result on every replay.
 """
 
-from __future__ import annotations
-
 import os
 import queue
 import random

@@ -18,8 +18,6 @@ If all writes to a key have distinct values, `check_zones` reaches the verdict d
 runs only to explain a violation.
 """
 
-from __future__ import annotations
-
 import enum
 import sys
 import time

@@ -4,8 +4,6 @@ Jepsen's files go beyond the EDN specification: exceptions and Java objects appe
 ``#object[Name 0x1f "text"]``, and records carry arbitrary tags. EDN libraries reject these and report no line numbers.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -142,7 +140,7 @@ def _parse_atom(text: str) -> Any:
         if "/" in text:
             return Fraction(text)
         return Decimal(text[:-1]) if text.endswith("M") else float(text)
-    except (ValueError, ArithmeticError):
+    except ValueError, ArithmeticError:
         raise ValueError(f"invalid number {text!r}") from None
 
 

@@ -6,8 +6,6 @@ The native format is JSON Lines: a header that names the model, then one operati
     {"client":1,"kind":"write","key":"x","input":5,"invoked":0.5,"returned":0.75}
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any, Final, NamedTuple

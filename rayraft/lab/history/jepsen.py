@@ -1,7 +1,5 @@
 """Convert the events of a Jepsen log or EDN history into operations. See ``docs/contributing/testing.md``."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from itertools import pairwise

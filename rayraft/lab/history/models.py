@@ -3,16 +3,14 @@
 A model is deterministic: the state and the operation determine the next state and the output.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Hashable
-from typing import Any, ClassVar, Final, Protocol, TypeAlias
+from typing import Any, ClassVar, Final, Protocol
 
 from rayraft.errors import BadHistory
 from rayraft.lab.history.operations import Kind, Operation
 
-State: TypeAlias = Hashable
+type State = Hashable
 
 
 class Model(Protocol):

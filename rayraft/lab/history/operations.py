@@ -8,13 +8,11 @@
    order.
 """
 
-from __future__ import annotations
-
 import enum
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from itertools import count
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import msgspec
 
@@ -29,7 +27,7 @@ class Kind(enum.Enum):
     INCREMENT = "increment"  # input: the amount; output: the new number
 
 
-Client: TypeAlias = int | str
+type Client = int | str
 MAX_VALUE_CHARS: Final = 60  # maximum characters displayed for a value
 
 

@@ -1,7 +1,5 @@
 """A simulated operator who takes backups, and who sometimes replaces the whole object with the latest one."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple

@@ -1,7 +1,5 @@
 """Run many seeds on all cores, and print the progress, the totals and the traces of failed runs."""
 
-from __future__ import annotations
-
 import logging
 import multiprocessing
 import os

@@ -1,11 +1,9 @@
 """Simulated clients, which number the requests of a session and retry each request until they get a reply."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cache, partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from rayraft.lab.history import Kind
 from rayraft.lab.simulation.checks.model import ShadowMachineModel
@@ -39,11 +37,9 @@ READ_PLACEHOLDER_SESSION_ID = -1  # takes the place of the session ID in the req
 MAX_STALE_READ_ATTEMPTS = 4  # attempts before the client abandons a stale read
 RETRYABLE_STATUSES = (Status.NOT_LEADER, Status.FAILED, Status.BUSY, Status.OUT_OF_ORDER, Status.TOO_STALE)
 
-Purpose = TypeVar("Purpose")
-
 
 @dataclass(slots=True)
-class Request(Generic[Purpose]):
+class Request[Purpose]:
     """A client request awaiting its reply. ``attempt`` identifies the latest retry timer; older timers are ignored."""
 
     data: bytes
@@ -54,7 +50,7 @@ class Request(Generic[Purpose]):
     attempt: int = 0
 
 
-class SessionClient(Generic[Purpose]):
+class SessionClient[Purpose]:
     """A client's session with one group. A request keeps its sequence number across all retries.
 
     ``acknowledged`` and ``read`` count the successful commands and reads.

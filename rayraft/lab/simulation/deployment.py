@@ -1,7 +1,5 @@
 """One group, or one shard, across its launches."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """A simulated disk that has latency, loses unsynced data in a crash, and fails or corrupts data on demand."""
 
-from __future__ import annotations
-
 import io
 import random
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Fault injection points between the side effects of an event-loop iteration, for crashes and stalls."""
 
-from __future__ import annotations
-
 import enum
 
 INFINITE_COUNTDOWN = 1 << 62

@@ -1,7 +1,5 @@
 """Inject random process, network and disk faults into a simulated Raft group."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING

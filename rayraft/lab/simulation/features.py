@@ -1,7 +1,5 @@
 """Which features a seed combines (swarm testing), and how each changes the plan of a run."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 from itertools import combinations

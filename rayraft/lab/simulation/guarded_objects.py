@@ -1,7 +1,5 @@
 """The simulator's replicated classes with a waiting method. Their source is part of an upgrade."""
 
-from __future__ import annotations
-
 from rayraft.lab.simulation.objects import DiskNotebook, DiskRinging, Notebook, RevisedNotebook, Ringing
 from rayraft.machine.api.decorators import command
 

@@ -1,10 +1,8 @@
 """What one launch of a group passes on to the next: its disks, and the history that they stand for."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from math import inf
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from rayraft.lab.simulation.machines import initial_machine
 from rayraft.lab.simulation.plan import Plan
@@ -17,7 +15,7 @@ from rayraft.storage.memory import MemoryLogStore, MemorySnapshotStore
 
 WALL_CLOCK_START = 1_000.0  # initial wall clock, in seconds; large enough that no jump goes back past the epoch
 
-Replies: TypeAlias = list[tuple[RequestKey, bytes]]
+type Replies = list[tuple[RequestKey, bytes]]
 
 
 class State(NamedTuple):

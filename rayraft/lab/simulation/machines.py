@@ -1,7 +1,5 @@
 """The state machine of a simulated node, which poison commands crash and which may lack a module."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, ClassVar

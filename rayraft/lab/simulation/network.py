@@ -1,22 +1,20 @@
 """Simulated time, and a network that drops, duplicates, delays and reorders messages and can be partitioned."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from heapq import heappop, heappush
 from math import exp
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 
 from rayraft.lab.simulation.plan import Plan
 from rayraft.raft.types import NodeId
 
-ScheduledCallback: TypeAlias = Callable[[], None]
-Link: TypeAlias = tuple[NodeId, NodeId]
+type ScheduledCallback = Callable[[], None]
+type Link = tuple[NodeId, NodeId]
 MAX_MESSAGE_DELAY_SECONDS = 8.0
 MESSAGE_DELAY_SAMPLE_COUNT = 512  # the number of delays drawn per run; each message picks one
 MAX_QUEUE_SECONDS = 2.0  # a link with limited bandwidth drops a message that would wait longer

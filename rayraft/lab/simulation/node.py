@@ -1,7 +1,5 @@
 """A simulated node: the real `Replica` on a simulated disk, network and clock, with crashes and restarts."""
 
-from __future__ import annotations
-
 import enum
 import math
 import random

@@ -9,8 +9,6 @@ same `Replica` and network, with crashes, blackouts, partitions and leadership t
 - liveness: unless it has refused, a healed group answers again, also after a restart of all nodes.
 """
 
-from __future__ import annotations
-
 import random
 import tempfile
 from collections import Counter

@@ -1,7 +1,5 @@
 """The simulator's replicated classes. An upgrade ships this module's source, so it holds nothing else."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from rayraft.machine.api.context import after, new_token

@@ -1,7 +1,5 @@
 """Simulated operators that add, remove, replace and demote nodes, transfer leadership, and repair poison commands."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING

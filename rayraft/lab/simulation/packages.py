@@ -1,7 +1,5 @@
 """Nodes whose package versions change, an operator who ends their refusals, and the checks of the replay."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from rayraft.lab.simulation.plan import Fault, Feature, random_stream

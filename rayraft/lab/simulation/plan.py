@@ -1,7 +1,5 @@
 """The randomized settings of a simulation, derived from its seed. Each run omits some faults (swarm testing)."""
 
-from __future__ import annotations
-
 import enum
 import random
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The output of a run: a human-readable trace, a digest of all events, and the features that met under a fault."""
 
-from __future__ import annotations
-
 import copy
 import hashlib
 import struct

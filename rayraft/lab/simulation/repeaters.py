@@ -1,7 +1,5 @@
 """Simulated clients that send the same commands as one another, with idempotency keys."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from rayraft.lab.simulation.clients import SessionClient

@@ -5,8 +5,6 @@
 - liveness: after healing, all keys reach their target shards.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial, reduce
 from operator import or_

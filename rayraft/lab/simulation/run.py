@@ -1,7 +1,5 @@
 """Run one seed. `simulate` returns a report, or raises if an invariant is violated."""
 
-from __future__ import annotations
-
 import gc
 import hashlib
 from collections import Counter

@@ -1,7 +1,5 @@
 """A simulated operator who holds commands, waits for the snapshots before a stop, and then restarts the group."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from rayraft.lab.simulation.plan import Fault, Feature, random_stream

@@ -1,7 +1,5 @@
 """Simulated clients of a waiting method."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import TYPE_CHECKING, Any
 

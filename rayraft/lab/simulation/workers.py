@@ -1,7 +1,5 @@
 """Simulated processes that use locks, queues, watches and workflows, and that crash, pause or get isolated."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """One launch of a simulated group, with its nodes, network, faults, operators and invariant checks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any

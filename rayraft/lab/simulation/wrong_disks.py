@@ -4,8 +4,6 @@ If no peer that knows better answers, an old copy is admitted and Raft's invaria
 stopped at that moment, so a run stays within the guarantees. `tests/lab/simulation/wrong_disks.py` covers what follows.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Only some nodes log a record, import a module or collect an object during a give
 clock and random bytes, the values that the command gets next would differ between nodes.
 """
 
-from __future__ import annotations
-
 import sys
 from types import FrameType
 

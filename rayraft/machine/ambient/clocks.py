@@ -4,13 +4,11 @@ A command reads the `EntryClock`. Queries and constructors read this node's esti
 compare their readings with those of commands.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 import time
 from collections.abc import Callable
-from datetime import date, datetime, timezone, tzinfo
+from datetime import UTC, date, datetime, tzinfo
 from functools import partial
 from typing import Any
 
@@ -145,4 +143,4 @@ def _now(cls: type[datetime], original: Function, tz: tzinfo | None = None) -> d
 
 
 def _utcnow(cls: type[datetime], original: Function) -> datetime:
-    return _now(cls, original, timezone.utc).replace(tzinfo=None)
+    return _now(cls, original, UTC).replace(tzinfo=None)

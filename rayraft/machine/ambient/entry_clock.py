@@ -1,7 +1,5 @@
 """The clock that commands read. Replays depend on every number and formula here."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from rayraft.errors import BadCall

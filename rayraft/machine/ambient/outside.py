@@ -3,8 +3,6 @@
 All replicas may find the same file, so comparing them does not show that a replay could find another.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

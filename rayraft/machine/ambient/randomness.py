@@ -4,8 +4,6 @@
 generators of NumPy and PyTorch are in `rayraft.machine.pickling.global_generators`.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import sys
@@ -43,9 +41,8 @@ def redirect_random_sources() -> None:
     _redirect(type(_SHARED).setstate, _setstate)
     _redirect(type(_SHARED).gauss, _call_method)  # it keeps a value for its next call
     _redirect(_UUID["uuid1"], _uuid1)
-    if sys.version_info >= (3, 14):
-        _redirect(_UUID["uuid6"], _uuid6)
-        _redirect(_UUID["uuid7"], _uuid7)
+    _redirect(_UUID["uuid6"], _uuid6)
+    _redirect(_UUID["uuid7"], _uuid7)
 
 
 def _redirect(function: Function, replacement: Function) -> None:

@@ -1,7 +1,5 @@
 """Redirect the clocks and random sources of a process that runs a user's class, and watch what else it uses."""
 
-from __future__ import annotations
-
 import threading
 
 from rayraft.machine.ambient.clocks import redirect_clocks

@@ -3,8 +3,6 @@
 Sessions store these messages in the replicated state, so they must be identical in every version.
 """
 
-from __future__ import annotations
-
 import sys
 
 from rayraft.errors import BadCall

@@ -3,8 +3,6 @@
 A zone is its IANA name and its current POSIX rule, separated by a space. The rule serves where the name is unknown.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

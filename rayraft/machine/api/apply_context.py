@@ -1,7 +1,5 @@
 """What the running command knows about its log entry."""
 
-from __future__ import annotations
-
 import hashlib
 import threading
 from collections.abc import Callable, Iterator

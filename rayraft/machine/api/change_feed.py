@@ -1,9 +1,7 @@
 """A group's change feed: the events that commands publish to watchers with `rayraft.emit`."""
 
-from __future__ import annotations
-
 from collections import deque
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 
@@ -16,8 +14,8 @@ POLL_FROM_CURRENT_POSITION = -1
 _MSGPACK_BIN32_TAG = b"\xc6"  # the MessagePack type byte for a long byte string
 
 # A topic and its encoded value. None means that the topic was deleted.
-Event: TypeAlias = tuple[str, bytes | None]
-NumberedEvent: TypeAlias = tuple[int, str, bytes | None]
+type Event = tuple[str, bytes | None]
+type NumberedEvent = tuple[int, str, bytes | None]
 
 
 class Poll(msgspec.Struct, frozen=True, array_like=True):

@@ -1,7 +1,5 @@
 """Log time, timers, the change feed and fencing tokens for a user's methods."""
 
-from __future__ import annotations
-
 import inspect
 import threading
 import time

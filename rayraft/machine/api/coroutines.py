@@ -1,7 +1,5 @@
 """Run an ``async def`` method to its end in one step, without an event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import traceback

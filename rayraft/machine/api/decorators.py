@@ -1,7 +1,5 @@
 """The `command` and `query` decorators, which mark the methods that a handle exposes."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -50,7 +48,7 @@ def method_guard(mark: Mark) -> Guard | None:
     return getattr(mark, "when", None)
 
 
-def any_time(method: Method) -> Method:
+def any_time[Method: Callable[..., Any]](method: Method) -> Method:
     """Allow a command that goes to all shards to run during resharding. It must be safe to apply twice or late."""
     mark = getattr(method, MARK_ATTRIBUTE)
     mark.route = replace(mark.route, any_time=True)

@@ -1,7 +1,5 @@
 """The newest fencing token that an object has seen of each lock. This is replicated state."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """The guard of a waiting method (``when=``), and the result of a call whose guard is false."""
 
-from __future__ import annotations
-
 import inspect
 import json
 from collections.abc import Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """The replicated state behind `rayraft.after`, `rayraft.emit`, `rayraft.new_token` and related functions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from copy import copy

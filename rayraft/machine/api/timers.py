@@ -1,11 +1,9 @@
 """Scheduled calls of the object's methods, triggered by log time or by the exit of a process."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from heapq import heapify, heappop, heappush
 from itertools import takewhile
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from rayraft.machine.calls import PICKLE_PREFIX
 from rayraft.machine.disk.rows import RowStore
@@ -26,7 +24,7 @@ class AtEnd(NamedTuple):
     call: bytes
 
 
-ScheduledCall: TypeAlias = Timer | AtEnd
+type ScheduledCall = Timer | AtEnd
 
 
 class WithTimers(NamedTuple):

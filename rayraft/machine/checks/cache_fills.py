@@ -4,8 +4,6 @@ Undoing a lookup in a `defaultdict` or a filled cache loses nothing, whereas und
 or an attribute, so the query is run again to see how it treats what it has stored.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NoReturn

@@ -1,7 +1,5 @@
 """Refuse a thread that ``__init__`` leaves working on its object, which a copy from a snapshot replaces."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterable
 from threading import Thread

@@ -5,8 +5,6 @@ process ID, and the clock and random numbers that a module reads when it is impo
 go undetected: files, the network, environment variables, and values that a global variable retains from earlier calls.
 """
 
-from __future__ import annotations
-
 import inspect
 import io
 import os
@@ -21,7 +19,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from types import FunctionType
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
@@ -59,8 +57,8 @@ if TYPE_CHECKING:
 STATE_DIGESTS_PER_REPLAY = 32  # each pass searches the segment of the log in which the previous pass found a difference
 QUERY_REPEATS = 10  # to recognize a query that samples, whose results cannot be compared
 _VARIES = b""
-Observation: TypeAlias = dict[str, bytes]  # digests of a call's result, and of each attribute after it
-CallSpec: TypeAlias = "tuple[str, Sequence[Any]] | tuple[str, Sequence[Any], dict[str, Any]]"
+type Observation = dict[str, bytes]  # digests of a call's result, and of each attribute after it
+type CallSpec = "tuple[str, Sequence[Any]] | tuple[str, Sequence[Any], dict[str, Any]]"
 
 
 @dataclass(frozen=True, slots=True)

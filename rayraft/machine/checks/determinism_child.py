@@ -3,8 +3,6 @@
 Two of them run. The second has a different random seed and memory layout.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import pickle

@@ -3,8 +3,6 @@
 The group stores only the source of those modules, so each process computes the values again.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 from pathlib import PurePath

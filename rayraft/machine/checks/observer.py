@@ -1,7 +1,5 @@
 """Observe a user's commands as they run: their results, and what they do to the state."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """Record the containers in an object, to find out what a query has changed in them and to undo that in place."""
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import chain, islice

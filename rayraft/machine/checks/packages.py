@@ -3,8 +3,6 @@
 A package is named by its top-level module, such as ``sklearn``, because that is how code and pickles refer to it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

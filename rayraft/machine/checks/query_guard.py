@@ -5,8 +5,6 @@ missing key in a `collections.defaultdict` or filling a cache makes this replica
 nothing, so such queries are served (`rayraft.machine.checks.cache_fills`).
 """
 
-from __future__ import annotations
-
 import io
 from collections import deque
 from collections.abc import Callable, Iterable, Set

@@ -1,7 +1,5 @@
 """Notice a query that changes a value of a `DiskDict` in place. It has a copy, so the change would be lost."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import Any
 

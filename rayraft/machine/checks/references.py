@@ -1,7 +1,5 @@
 """The modules that a user's class refers to, directly or through the user's other code and values."""
 
-from __future__ import annotations
-
 import ast
 import sys
 from collections import deque

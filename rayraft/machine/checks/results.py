@@ -3,8 +3,6 @@
 Logs and snapshots contain these checksums, so a change to how a result is hashed needs a new level of the rules.
 """
 
-from __future__ import annotations
-
 import zlib
 from bisect import bisect_left
 from typing import Any, NamedTuple
@@ -95,7 +93,7 @@ class ResultChain:
         else:
             try:
                 data = _encode(result)
-            except (OverflowError, UnicodeEncodeError, TypeError, msgspec.EncodeError):
+            except OverflowError, UnicodeEncodeError, TypeError, msgspec.EncodeError:
                 data = digest_of(result)
         self._exact = zlib.crc32(data, self._exact)
         self.entry_commands.add(command)

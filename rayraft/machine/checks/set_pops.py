@@ -5,8 +5,6 @@ history can therefore agree on an item that a replay after a restart would not c
 A lone replica continues from its loaded snapshot instead (`rayraft.replica.snapshots.compaction`).
 """
 
-from __future__ import annotations
-
 import sys
 from types import FrameType
 from typing import Any

@@ -9,8 +9,6 @@ brings a class stores it, and later calls get the stored class in place of their
 4. Namesakes that arrive together, such as the classes of a factory, are all stored.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import pickle

@@ -11,8 +11,6 @@ must behave the same whether or not a node already has its classes:
 3. A class keeps its definition when its attributes change.
 """
 
-from __future__ import annotations
-
 from collections import ChainMap
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

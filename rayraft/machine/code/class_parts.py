@@ -8,8 +8,6 @@ So the defaults of fields do not count, nor does a class attribute that only a c
 constructor only the code counts. Iterators, random generators and handles count by their type.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Mapping
 from contextlib import suppress

@@ -4,12 +4,10 @@ Pickle omits these attributes because they belong to no instance. A node has onl
 snapshots include them.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Container, Iterator, Mapping
 from types import ModuleType
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from rayraft.machine.code.variables import Variable, check_iterator
 from rayraft.machine.hashing.content import content_digest
@@ -17,7 +15,7 @@ from rayraft.machine.pickling.by_value import pickle_with_visitor
 from rayraft.machine.pickling.bytecode import guarded_loads
 from rayraft.machine.pickling.stored_source import dumps_with_source
 
-ClassAttributeKey: TypeAlias = tuple[str, str]  # (defining class, attribute name)
+type ClassAttributeKey = tuple[str, str]  # (defining class, attribute name)
 _MAX_COPY_BYTES = 1 << 20  # a copy of the original value is kept in memory up to this pickled size
 _MAX_REPR_CHARS = 60
 

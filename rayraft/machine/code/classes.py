@@ -10,8 +10,6 @@ Pickles exchanged by clients and nodes resolve the group's classes by name (`Shi
 with identical definitions share one canonical copy.
 """
 
-from __future__ import annotations
-
 import io
 import struct
 import sys

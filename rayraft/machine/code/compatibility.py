@@ -4,8 +4,6 @@ The dry run checks everything. Commands run between it and the logged upgrade, s
 become incompatible. It does so only if its entry asks, because a replay has to repeat the original outcome.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import reprlib

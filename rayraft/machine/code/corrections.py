@@ -4,8 +4,6 @@ The log after the snapshot must replay with the stored code, so the objects keep
 borrows the corrected class while its ``__setstate__`` or its constructor runs. An ordinary upgrade follows the replay.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from types import FunctionType

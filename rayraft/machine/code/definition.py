@@ -8,14 +8,12 @@ Closures and globals, including enums, do not count. They can differ between two
 stored stamps ignore them, so counting them loses stored keys and makes replicas diverge in a rolling upgrade.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Mapping
 from enum import Enum
 from types import FunctionType, ModuleType
-from typing import Any, TypeAlias
+from typing import Any
 
 from rayraft.formats.stored_names import stored_name
 from rayraft.machine.class_cache import cache_per_class
@@ -27,7 +25,7 @@ from rayraft.machine.hashing.digest import digest_of
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.arguments import PLAIN_TYPES
 
-ClassDefinition: TypeAlias = tuple[Any, ...]
+type ClassDefinition = tuple[Any, ...]
 STAMP_ATTRIBUTE = "__rayraft_definition__"  # holds the stamp, and an empty tuple that the stored format requires
 # A class's stamp and ID. If threads race to add them, the first entry wins.
 _first_sent: Callable[[type], list[tuple[bytes, str]]] = cache_per_class(lambda cls: [])

@@ -1,14 +1,12 @@
 """Fingerprint the code of a class, to detect whether and where it was edited."""
 
-from __future__ import annotations
-
 import ast
 import dis
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import cache, cached_property
 from itertools import islice
 from types import CodeType, FunctionType, ModuleType
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from rayraft.formats.stored_names import stored_name
 from rayraft.machine.code.functions import (
@@ -25,7 +23,7 @@ from rayraft.machine.hashing.digest import digest_of
 from rayraft.machine.pickling.arguments import PLAIN_TYPES
 from rayraft.machine.user_class import without_ray_remote
 
-PartHashes: TypeAlias = tuple[str, str]  # (hash of a function or value, hash of the source that defines the value)
+type PartHashes = tuple[str, str]  # (hash of a function or value, hash of the source that defines the value)
 MAX_HASHED_ITEMS = 10_000  # a larger value is compared by its source, if available
 _HELD_BY = " held by "  # separates the name of a part from the class or function in a value that leads to it
 _IMPLICIT_ATTRIBUTES = {"__dict__", "__doc__", "__firstlineno__", "__module__", "__qualname__", "__static_attributes__"}
@@ -306,7 +304,7 @@ class _SourceHashes:
         self.values: dict[str, str] = {}
         try:
             tree = parse_source(source.text or "")
-        except (SyntaxError, ValueError):
+        except SyntaxError, ValueError:
             tree = ast.Module([], [])
         for node in ast.walk(tree):
             if isinstance(node, (ast.Module, ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)):
@@ -375,7 +373,7 @@ def matches_source(module: ModuleType, text: str) -> bool:
             _hash(bytecode_fingerprint(code))
             for code in nested_code_objects(compile(text, file, "exec", dont_inherit=True))
         }
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return False
     own = [value for value in vars(module).values() if getattr(value, "__module__", None) == module.__name__]
     members = [member for value in own for member in (vars(value).values() if isinstance(value, type) else [value])]

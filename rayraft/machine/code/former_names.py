@@ -1,17 +1,15 @@
 """Map the former names of moved or renamed classes to the current classes, so that stored objects load."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable
 from importlib.util import find_spec
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeVar
 
 from rayraft.errors import BadConfiguration
 from rayraft.machine.user_class import unwrap_user_class
 
 Cls = TypeVar("Cls", bound=type)
-ModuleAndName: TypeAlias = tuple[str, str]  # module, name
+type ModuleAndName = tuple[str, str]  # module, name
 _FORMER_NAMES_ATTRIBUTE = "__rayraft_formerly__"
 classes_by_former_name: dict[ModuleAndName, type] = {}  # classes imported in this process, by former name
 
@@ -61,5 +59,5 @@ def is_importable(module: str) -> bool:
     """Return whether this process can import a module."""
     try:
         return module in sys.modules or find_spec(module) is not None
-    except (ImportError, ValueError):
+    except ImportError, ValueError:
         return False

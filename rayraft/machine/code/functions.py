@@ -1,7 +1,5 @@
 """Inspect the functions of a class: their source, and the globals and closure variables that they use."""
 
-from __future__ import annotations
-
 import ast
 import dis
 import inspect
@@ -30,7 +28,7 @@ def function_syntax_tree(function: Any) -> ast.Module:
     """Return a function's parsed source, or an empty module if it is unavailable or only part of a line."""
     try:
         return parse_source(textwrap.dedent(inspect.getsource(getattr(function, "__code__", None))))  # type: ignore[arg-type]
-    except (OSError, TypeError, SyntaxError):
+    except OSError, TypeError, SyntaxError:
         return ast.Module([], [])
 
 

@@ -4,8 +4,6 @@ Snapshots include each such variable that differs from its first value, next to 
 ignores them there. What cannot be pickled, such as a connection, belongs to the process and is left out.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress

@@ -9,8 +9,6 @@ An attribute needs no copy if that would pass every check and behave like the or
 The other attributes are copied and checked as usual. Until those checks have passed, the old object is only read.
 """
 
-from __future__ import annotations
-
 import copyreg
 import io
 import sys
@@ -117,7 +115,7 @@ def _can_change_class(old: type, new: type, owners: Iterable[Any]) -> bool:
         object.__new__(new)  # an abstract class has no instances
         trial: Any = object.__new__(old)
         object.__setattr__(trial, "__class__", new)
-    except (TypeError, AttributeError):
+    except TypeError, AttributeError:
         return False
     return type(trial) is new
 

@@ -4,8 +4,6 @@ Only plain values are compared: numbers, strings, and containers of them. Anythi
 weights or a handle, may differ between two runs of one program.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence

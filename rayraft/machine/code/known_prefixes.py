@@ -7,8 +7,6 @@ records what the full comparison has returned for the same bytes, and only if th
 2. A sentinel is the one of a stored class only while that class is unchanged, since commands can rebind its globals.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from operator import is_

@@ -1,7 +1,5 @@
 """Read and set the attributes of an object wherever its class keeps them: ``__dict__``, slots or pydantic's dicts."""
 
-from __future__ import annotations
-
 import contextlib
 import copyreg
 import dataclasses

@@ -7,8 +7,6 @@ hook in the class, which `generate_migration_hook` writes for the user to paste.
 beside one that the class has dropped, because that may be a renaming.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import textwrap
@@ -211,7 +209,7 @@ def _build(old: type, owner: Owner, state: Any) -> Any:
     check_state_is_readable(store_base(owner.cls), state, TypeError)
     try:
         return build_converted(owner, state)
-    except (ImportError, MemoryError, StorageError):
+    except ImportError, MemoryError, StorageError:
         raise
     except Exception as error:
         raise TypeError(

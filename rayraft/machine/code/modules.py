@@ -8,8 +8,6 @@ everything that works in a module still works, including locks, enums and functi
 Files and environment variables that a module reads during import are not stored.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import importlib
@@ -24,7 +22,7 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import decode_source, spec_from_file_location
 from pathlib import Path
 from types import CodeType, ModuleType
-from typing import Any, ClassVar, TypeAlias
+from typing import Any, ClassVar
 
 import msgspec
 
@@ -65,7 +63,7 @@ class Source(msgspec.Struct, frozen=True, array_like=True):
     hash: str = ""
 
 
-Sources: TypeAlias = dict[str, Source]
+Sources = dict[str, Source]
 
 
 def pack_sources(sources: Mapping[str, Source]) -> bytes:
@@ -125,7 +123,7 @@ def _read_source(file: str) -> str | None:
     """Return the source in a Python file, or None if it cannot be read."""
     try:
         return decode_source(Path(file).read_bytes())
-    except (OSError, SyntaxError, UnicodeDecodeError):
+    except OSError, SyntaxError, UnicodeDecodeError:
         return None
 
 
@@ -153,7 +151,7 @@ def _find_module_spec(name: str) -> ModuleSpec | None:
             return None
     try:
         return PathFinder.find_spec(name, path)
-    except (ImportError, ValueError):
+    except ImportError, ValueError:
         return None
 
 

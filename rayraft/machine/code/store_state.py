@@ -4,8 +4,6 @@ The inherited state has a private form, which the subclass's ``__setstate__`` wo
 are given to an instance of the new class, and its ``__getstate__`` produces the state.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple, NoReturn
 
 from rayraft.machine.api.apply_context import APPLY_CONTEXT

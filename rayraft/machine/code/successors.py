@@ -5,8 +5,6 @@ is packed with the new class, so that every node and every replay uses the same 
 dry run (`rayraft.machine.code.compatibility`) does that if an object is left without a class.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Mapping
 from types import ModuleType

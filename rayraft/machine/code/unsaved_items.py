@@ -3,8 +3,6 @@
 An item that cannot be pickled itself, such as a connection, belongs to the process, and so does None in its place.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress

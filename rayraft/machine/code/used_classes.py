@@ -1,7 +1,5 @@
 """Find the script classes that a state or an upgrade uses, for `rayraft.machine.code.argument_classes`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from types import FunctionType

@@ -1,7 +1,5 @@
 """Roll back the class attributes and globals that an atomic command has changed."""
 
-from __future__ import annotations
-
 import copy
 import gc
 import io

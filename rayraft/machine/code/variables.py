@@ -4,8 +4,6 @@ Names in the code only say where to look. Whether a variable has changed is obse
 (`rayraft.machine.code.global_state`).
 """
 
-from __future__ import annotations
-
 import dis
 import re
 from collections.abc import Callable, Iterable, Iterator, MutableMapping, MutableSequence
@@ -14,7 +12,7 @@ from enum import Enum
 from functools import partial
 from itertools import islice
 from types import CellType, CodeType, FunctionType, MethodType, ModuleType
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from rayraft.errors import BadConfiguration
 from rayraft.machine.api.decorators import marked_methods
@@ -22,7 +20,7 @@ from rayraft.machine.code.functions import functions_for_attribute, nested_code_
 from rayraft.machine.code.modules import MAIN_MODULE, Overlay, is_user_module, modules_of_from_import
 from rayraft.machine.pickling import cloudpickle_private
 
-VariableKey: TypeAlias = tuple[str, str]  # (scope, name); snapshots store these
+type VariableKey = tuple[str, str]  # (scope, name); snapshots store these
 UNBOUND: Any = object()
 CODE_TYPES = (type, FunctionType, ModuleType)
 MAX_SEARCHED_ITEMS = 1_000  # of a container, which may be a table of functions

@@ -1,7 +1,5 @@
 """Recognize the values that differ between two calls or runs of unedited code, so that they do not count as edits."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator, Mapping
 from typing import Any

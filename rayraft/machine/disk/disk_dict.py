@@ -1,7 +1,5 @@
 """`rayraft.DiskDict`: a sorted dictionary on the node's disk."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, Mapping, MutableMapping, ValuesView
 from itertools import islice
 from typing import Any, TypeVar, final, overload
@@ -290,7 +288,7 @@ def _encode_for_lookup(key: Any) -> bytes | None:
     """Return None for a key that cannot be stored, and so is missing. An unhashable key raises, as with a dict."""
     try:
         return encode_key(key)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         hash(key)
         return None
 

@@ -7,11 +7,9 @@ state includes the kept values, so they stay shared with the attributes across s
 Reference counts rule out most values cheaply. They can differ between nodes, so a search of the object decides.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 from rayraft.machine.code.layout import attributes_of
 from rayraft.machine.disk.references import changeable_parts, reachable_parts, shared_parts
@@ -25,7 +23,7 @@ class KeepingTable(Protocol):
     def open_kept_values(self) -> None: ...
 
 
-Row: TypeAlias = tuple[KeepingTable, bytes]
+type Row = tuple[KeepingTable, bytes]
 
 
 class KeptValues:

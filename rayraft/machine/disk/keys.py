@@ -3,8 +3,6 @@
 This format is stored on disk. Keys of different types sort as None, numbers, bytes, strings, tuples.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from numbers import Integral

@@ -1,7 +1,5 @@
 """Find out whether code can still reach a value that a `DiskDict` has handed out."""
 
-from __future__ import annotations
-
 import array
 import datetime
 import gc

@@ -9,8 +9,6 @@ it is stored back into its row: when the command ends, or earlier if it is *rele
 which released rows had the same object.
 """
 
-from __future__ import annotations
-
 import threading
 import weakref
 from collections import defaultdict

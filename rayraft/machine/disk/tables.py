@@ -1,7 +1,5 @@
 """The two implementations behind a `DiskDict`: rows on a node, and plain objects anywhere else."""
 
-from __future__ import annotations
-
 import reprlib
 import threading
 import weakref

@@ -4,15 +4,13 @@ This format is stored on disk. One table holds each call under its number, and a
 or its process.
 """
 
-from __future__ import annotations
-
 import pickle
 import struct
 from collections import Counter
 from collections.abc import Iterator
 from hashlib import blake2b
 from itertools import islice
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from sortedcontainers import SortedList
 
@@ -26,7 +24,7 @@ _AFTER_ANY_NUMBER = b"\xff"
 _NUMBER, _DUE_AND_NUMBER = struct.Struct(">Q"), struct.Struct(">QQ")
 _HASH_MODULUS = 1 << 64
 
-Row: TypeAlias = tuple[int | str, str, bytes]  # the due time or the process, the method, and the encoded call
+type Row = tuple[int | str, str, bytes]  # the due time or the process, the method, and the encoded call
 
 
 class SavedTimers(NamedTuple):

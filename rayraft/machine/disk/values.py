@@ -5,8 +5,6 @@ time. Equal values may pickle to different bytes on different nodes, so a pickle
 hash detects divergence, not tampering, so it covers only a CRC of the value, which is several times faster.
 """
 
-from __future__ import annotations
-
 import io
 import pickle
 import struct

@@ -1,7 +1,5 @@
 """Hash the small attributes of an object quickly enough to do so between two commands."""
 
-from __future__ import annotations
-
 import math
 import time
 from array import array

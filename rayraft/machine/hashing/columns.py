@@ -8,8 +8,6 @@ columns: by type, into the items of its containers, or into the parts that pickl
 3. Two chunks have the same hash only if `digest_of` would hash their items alike.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Callable, Iterable
@@ -207,7 +205,7 @@ def _arguments_and_states(objects: list[Any]) -> tuple[Iterable[Any], Iterable[A
     reduce: Callable[[Any], Any] = methodcaller("__reduce_ex__", 2)
     try:
         reduced = [*map(reduce, objects)]
-    except (MemoryError, RecursionError):  # these say nothing about the objects
+    except MemoryError, RecursionError:  # these say nothing about the objects
         raise
     except Exception:
         raise _Irregular from None

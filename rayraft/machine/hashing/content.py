@@ -4,8 +4,6 @@ Their pickles also hold memory layout, padding and caches, which change in a pic
 `digest_of` includes those, and must keep doing so because its results are stored. No package is imported here.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from enum import Enum

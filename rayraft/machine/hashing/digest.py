@@ -1,7 +1,5 @@
 """Hash any Python state, independent of object identity, shared references and set order."""
 
-from __future__ import annotations
-
 import ctypes
 import hashlib
 import sys
@@ -11,7 +9,7 @@ from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from itertools import islice
 from types import BuiltinFunctionType, FunctionType
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import cloudpickle
 
@@ -31,7 +29,7 @@ _MIN_CHUNKED_ITEMS, _CHUNK_ITEMS = 64, 256  # both are part of the stored format
 _new_hasher = partial(hashlib.blake2b, digest_size=DIGEST_SIZE)
 _NO_STATE_OR_ITEMS = b"NoneType:None;" * 3
 _bytes_wrapper_headers: dict[int, bytes] = {}  # by class ID, because a metaclass can make a class unhashable
-HashChunk: TypeAlias = "Callable[[list[Any], Walk], bytes | None]"  # see `rayraft.machine.hashing.columns`
+type HashChunk = "Callable[[list[Any], Walk], bytes | None]"  # see `rayraft.machine.hashing.columns`
 
 
 class Scheme(NamedTuple):
@@ -157,7 +155,7 @@ def limited_digest(value: Any, stand_in: Callable[[Any], Any], values: int, size
     walk.new_hasher = partial(_LimitedHasher, charge)
     try:
         return _digest(value, walk)
-    except (_TooManyRepeats, RecursionError):
+    except _TooManyRepeats, RecursionError:
         raise OverLimit from None
     finally:
         del walk.new_hasher  # a reference cycle would keep parts of the state alive

@@ -4,8 +4,6 @@ Python 3.11.0 to 3.11.4 pickle members by name, and other versions by value. Sto
 so they are in either form.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import Any
 

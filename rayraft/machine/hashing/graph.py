@@ -5,13 +5,11 @@ that can afford it keeps it. Any other value gets the *graph digest*, which take
 The limits that choose between them are part of the stored format.
 """
 
-from __future__ import annotations
-
 import hashlib
 import random
 from collections import defaultdict
 from collections.abc import Callable
-from typing import Any, TypeAlias
+from typing import Any
 
 DIGEST_SIZE = 16
 MAX_TREE_COST = 100_000_000  # values visited; this is the limit unless the graph itself is large
@@ -21,8 +19,8 @@ _CHUNK_BYTES = 1 << 10  # smaller data is copied and joined, and larger data is 
 _MAX_CACHED_COST = 4_000
 _MAX_MEMO_ENTRIES = 200_000
 
-Part: TypeAlias = "bytearray | memoryview | int | list[Vertex]"  # data, a child's position, or a set's members
-Edges: TypeAlias = list[list[tuple[int, int]]]  # for each vertex: (slot, child). The members of a set share one slot.
+type Part = "bytearray | memoryview | int | list[Vertex]"  # data, a child's position, or a set's members
+type Edges = list[list[tuple[int, int]]]  # for each vertex: (slot, child). The members of a set share one slot.
 
 
 def new_hasher() -> Any:

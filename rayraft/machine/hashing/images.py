@@ -4,8 +4,6 @@ Equal objects can have different images, because an image may also hold counters
 Replicas compare them all the same, since a needless rebuild loses nothing. But an image never makes a replay fail.
 """
 
-from __future__ import annotations
-
 import copyreg
 import sys
 from typing import Any

@@ -4,8 +4,6 @@ Equal states can hash differently with other packages or another version of rayr
 unequal hashes prove a difference only if their tags are equal.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import Any
 

@@ -5,8 +5,6 @@ The classes of a value are found by trying: pickling starts again with a longer 
 A value is pickled whole, without a prefix, if it contains a function by value or an object that belongs to its classes.
 """
 
-from __future__ import annotations
-
 import copyreg
 import io
 import operator
@@ -17,7 +15,7 @@ from enum import Enum
 from functools import cached_property
 from itertools import islice
 from types import FunctionType
-from typing import Any, ClassVar, TypeAlias, cast
+from typing import Any, ClassVar, cast
 
 from rayraft.machine.code.class_parts import is_by_value
 from rayraft.machine.code.definition import resolve_namesakes, was_sent, with_stamp
@@ -49,8 +47,8 @@ _SKIPS_WHEN_CHANGING = 64
 _REPEATS_BEFORE_WATCH = 3  # a watch costs several picklings, and some classes change with every call
 
 # The classes that were pickled by value, by ID, each with whether an earlier call has sent it.
-ScriptClasses: TypeAlias = dict[int, tuple[type, bool]]
-Prefixes: TypeAlias = dict[tuple[Any, ...], "_Prefix"]  # by pickler class and the IDs of the roots
+type ScriptClasses = dict[int, tuple[type, bool]]
+type Prefixes = dict[tuple[Any, ...], "_Prefix"]  # by pickler class and the IDs of the roots
 _cached_prefixes: Prefixes = {}
 _skips_left: dict[tuple[Any, ...], int] = {}  # by the same keys
 

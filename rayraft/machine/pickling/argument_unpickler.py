@@ -1,7 +1,5 @@
 """Unpickle a call with chosen classes in place of its script classes, and record how the call defines them."""
 
-from __future__ import annotations
-
 import io
 import pickle
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping

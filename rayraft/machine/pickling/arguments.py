@@ -1,12 +1,10 @@
 """Pickle call arguments, seal those that nodes never read, and reject those that cannot be stored."""
 
-from __future__ import annotations
-
 import io
 from collections import ChainMap
 from collections.abc import Callable, Mapping
 from numbers import Integral
-from typing import Any, ClassVar, TypeAlias
+from typing import Any, ClassVar
 
 import cloudpickle
 
@@ -20,11 +18,11 @@ from rayraft.util.plain_trees import PLAIN_TYPES as PLAIN_TYPES
 
 PICKLE_PROTOCOL = 5
 # Per method, the arguments that only clients unpickle, by position and by name. True seals the values of a dict.
-SealedArguments: TypeAlias = Mapping[str, Mapping[int | str, bool]]
+type SealedArguments = Mapping[str, Mapping[int | str, bool]]
 _NO_ARGUMENT = ""  # seals nothing, but marks a method as one of a built-in store
 PLAIN_SCALARS = "*"  # seals nothing, but makes clients apply `reduce_to_plain_scalar` at any depth
 _STRING_KEY_TYPES = frozenset({str})
-SizeCheck: TypeAlias = Callable[[int], None]  # gets a lower bound of a call's size, and may raise `CallTooLarge`
+type SizeCheck = Callable[[int], None]  # gets a lower bound of a call's size, and may raise `CallTooLarge`
 
 
 class CallTooLarge(BadCall):

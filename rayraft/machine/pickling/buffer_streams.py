@@ -1,15 +1,13 @@
 """Streams over a list of buffers, which let a large pickle be written and read without joining it."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable
 from pickle import PickleBuffer
-from typing import Any, TypeAlias
+from typing import Any
 
 from rayraft.util.buffers import LARGE_BYTES, join, prefer_huge_pages
 
-Part: TypeAlias = bytes | memoryview
+type Part = bytes | memoryview
 _PACKAGES_WITH_PURE_REDUCERS = frozenset({"builtins", "collections", "numpy", "pandas", "rayraft", "torch"})
 
 

@@ -5,8 +5,6 @@ a lock before Python 3.12, and `lru_cache` wrappers, which are otherwise pickled
 and `iterators`.
 """
 
-from __future__ import annotations
-
 import io
 import sys
 import uuid

@@ -5,8 +5,6 @@ it belongs to the definition of a class that the reader replaces with its own. S
 in its place, and refuses the value only if a stub is called, or is still in use at the end.
 """
 
-from __future__ import annotations
-
 import gc
 import io
 import opcode

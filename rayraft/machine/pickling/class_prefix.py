@@ -11,8 +11,6 @@ It is an ordinary pickle, which any unpickler loads whole:
 The first three are the *prefix*. It has the same bytes in all pickles of values with the same classes.
 """
 
-from __future__ import annotations
-
 import pickle
 import struct
 from collections.abc import Sequence

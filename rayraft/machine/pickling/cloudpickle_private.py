@@ -3,8 +3,6 @@
 Stored pickles also name these functions, so the unpicklers that intercept them match those names.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final

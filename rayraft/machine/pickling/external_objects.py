@@ -3,8 +3,6 @@
 Nodes keep them pickled, so that neither commands nor snapshots depend on that system.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

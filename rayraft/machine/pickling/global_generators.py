@@ -3,8 +3,6 @@
 Commands draw from them, as dropout does, so they must be the same on every node, whatever queries have drawn there.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import random
 import struct

@@ -4,8 +4,6 @@ Stored states hold them, above all a `count` as a source of IDs. The methods are
 the types themselves, so every pickler, unpickler and digest gets the same result in all versions.
 """
 
-from __future__ import annotations
-
 import ctypes
 import itertools
 import operator

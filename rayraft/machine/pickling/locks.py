@@ -4,8 +4,6 @@ Commands never overlap, so a lock holds no information: it is saved and hashed a
 standard library. This module does not import asyncio, which is slow to load.
 """
 
-from __future__ import annotations
-
 import _thread
 import copyreg
 import sys

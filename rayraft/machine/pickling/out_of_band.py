@@ -6,20 +6,18 @@ more to its file as it is, so `SplittingSink` finds them all, and costs nothing 
 Stored pickles name `load_storage`, `load_owned` and the globals of `BUFFER_MODULE`.
 """
 
-from __future__ import annotations
-
 import ctypes
 import importlib
 import mmap
 import pickle
 import sys
 from collections.abc import Callable, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 from rayraft.machine.code.former_names import ModuleAndName
 
 BUFFER_MODULE = "rayraft.buffers"  # does not exist: an unpickler gets its functions from `loaders`
-Loaders: TypeAlias = dict[ModuleAndName, Callable[..., Any]]
+type Loaders = dict[ModuleAndName, Callable[..., Any]]
 _PROTOCOL_BYTES = 2
 _SHORT_HEADER_BYTES = 5  # an opcode and a length
 _LONG_HEADER_BYTES = 9  # also that of a frame

@@ -3,8 +3,6 @@
 Bytecode of another minor version can crash the interpreter, so nothing here builds a code object from a pickle.
 """
 
-from __future__ import annotations
-
 import importlib
 import io
 import pickle
@@ -15,7 +13,7 @@ from contextlib import suppress
 from functools import reduce
 from itertools import pairwise
 from types import FunctionType
-from typing import Any, Final, NamedTuple, NoReturn, TypeAlias
+from typing import Any, Final, NamedTuple, NoReturn
 
 from rayraft.errors import Unreadable
 from rayraft.machine.code.former_names import ModuleAndName, classes_by_former_name
@@ -26,7 +24,7 @@ from rayraft.machine.pickling.unpickling import ClassMappingUnpickler, Skeleton
 from rayraft.machine.pickling.yielding_reader import contains_bytes
 from rayraft.machine.sealed import PickleOutline, Sealed, stub_for_class
 
-PythonVersion: TypeAlias = tuple[int, int]
+type PythonVersion = tuple[int, int]
 THIS_PYTHON: Final[PythonVersion] = sys.version_info.major, sys.version_info.minor
 _CLASS_BUILDERS: Final = "_make_skeleton_class", "_make_skeleton_enum"
 _NESTED_LOADERS: Final = ("_pickle", "loads"), (Sealed.__module__, Sealed.__name__)  # their argument is a pickle

@@ -3,8 +3,6 @@
 Neither a query nor a forked child can advance a generator for good, so both would draw the same numbers every time.
 """
 
-from __future__ import annotations
-
 import gc
 import pickle
 import random

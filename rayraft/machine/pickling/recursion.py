@@ -7,8 +7,6 @@ A *reducer* is a pickler's ``reducer_override``: it says how to pickle an object
 state could not preserve. The *owners* are the object whose state is pickled, and then any aliases of it.
 """
 
-from __future__ import annotations
-
 import gc
 import io
 import pickle
@@ -19,7 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from types import BuiltinFunctionType, FunctionType, ModuleType
-from typing import Any, BinaryIO, TypeVar, cast
+from typing import Any, BinaryIO, cast
 
 import cloudpickle
 
@@ -32,7 +30,6 @@ from rayraft.machine.wire.requests import SUBCLASS_RULES, WHOLE_STATE_RULES
 from rayraft.util.per_process import per_process_lock
 from rayraft.util.portability import IS_WINDOWS
 
-Result = TypeVar("Result")
 RECURSION_HEADROOM = 1000  # frames that a command may add to the current stack; Python's default limit
 # Thread stack sizes to try, in bytes. Only used pages take memory. Windows rejects 256 MiB or more.
 STACK_SIZES = (1 << 26,) if IS_WINDOWS else (1 << 30, 1 << 28, 1 << 26)
@@ -60,7 +57,7 @@ def is_recursion_error(error: BaseException) -> bool:
     return isinstance(error, RecursionError) or isinstance(error.__cause__, RecursionError)
 
 
-def with_deep_stack(work: Callable[[], Result]) -> Result:
+def with_deep_stack[Result](work: Callable[[], Result]) -> Result:
     """Return ``work()``. If it exceeds the recursion limit, retry it in a thread with a large stack.
 
     During the retry this thread blocks, and the raised recursion limit applies to all threads.
@@ -139,7 +136,7 @@ def _is_picklable(value: Any, owners: Sequence[Any], limit: int) -> bool:
     """Pickle ``value`` as a trial, and return whether it can be part of the saved state."""
     try:
         dump_faithfully(value, cast(BinaryIO, _CountingSink(limit)), owners, limit)
-    except (MemoryError, _SizeLimitExceeded):  # these say nothing about the value
+    except MemoryError, _SizeLimitExceeded:  # these say nothing about the value
         raise
     except Exception as error:
         return is_recursion_error(error)  # a value that is only too deep is pickled by the retry with a large stack

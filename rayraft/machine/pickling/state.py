@@ -1,7 +1,5 @@
 """Get and set an object's state separately from its class, for snapshots, digests and upgrades."""
 
-from __future__ import annotations
-
 import dis
 import inspect
 from collections.abc import Iterator, Mapping

@@ -6,8 +6,6 @@ alias or a parameter such as ``**P`` by name, which a node cannot look up. Store
 `set_alias_value`.
 """
 
-from __future__ import annotations
-
 import ctypes
 import sys
 import typing

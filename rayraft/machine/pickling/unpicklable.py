@@ -1,12 +1,10 @@
 """Locate the unpicklable value in a state or class, and name it as it appears in the user's code."""
 
-from __future__ import annotations
-
 import traceback
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from types import ModuleType
-from typing import Any, TypeAlias
+from typing import Any
 
 import cloudpickle
 
@@ -24,7 +22,7 @@ _SCALAR_TYPE_IDS = frozenset(map(id, (bool, bytes, float, int, str, type(None)))
 _MAX_DEPTH = 20
 _MAX_KEY_CHARS = 40
 _MAX_ERROR_CHARS = 500
-_NamedChildValues: TypeAlias = Sequence[tuple[Any, Any]]  # (name, value) pairs
+type _NamedChildValues = Sequence[tuple[Any, Any]]  # (name, value) pairs
 
 
 def _type_name(value: Any) -> str:

@@ -22,8 +22,6 @@ The methods of a substituted class are dropped, so its instances also load if an
 them (`bytecode`).
 """
 
-from __future__ import annotations
-
 import io
 import pickle
 import re

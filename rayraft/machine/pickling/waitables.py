@@ -3,8 +3,6 @@
 An event keeps its flag, and a queue its items. Nobody waits for the loaded object, and nobody holds it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copyreg
 import queue

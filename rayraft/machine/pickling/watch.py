@@ -1,7 +1,5 @@
 """Tell whether script classes would still pickle as they did, several times faster than pickling them."""
 
-from __future__ import annotations
-
 import abc
 import gc
 import io

@@ -1,7 +1,5 @@
 """Read a large pickle without holding the GIL for long, so that the application's other threads keep running."""
 
-from __future__ import annotations
-
 import io
 from typing import Any
 

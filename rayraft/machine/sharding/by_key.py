@@ -1,7 +1,5 @@
 """Declare how an object is split by key."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, TypeVar
 

@@ -1,7 +1,5 @@
 """The internal commands that set up shards, and those of the first shard that direct a reshard. All are idempotent."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final

@@ -1,13 +1,11 @@
 """The manifest: the replicated record of what a sharded object consists of. The first shard stores it."""
 
-from __future__ import annotations
-
-from enum import Enum
+from enum import StrEnum
 
 import msgspec
 
 
-class Phase(str, Enum):
+class Phase(StrEnum):
     CREATING = "creating"  # no client has a handle yet, so missing shards may be bootstrapped
     RESTORING = "restoring"
     COMPLETE = "complete"

@@ -1,7 +1,5 @@
 """The operator's latest target for the number of shards, with its driver and progress. The first shard stores it."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

@@ -3,8 +3,6 @@
 The rollout is stored with the class, so any upgraded shard has all that is needed to upgrade the others.
 """
 
-from __future__ import annotations
-
 import msgspec
 from msgspec import structs
 

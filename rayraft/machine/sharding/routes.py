@@ -1,19 +1,17 @@
 """Route the calls of a sharded object to shards, based on the keys in their arguments."""
 
-from __future__ import annotations
-
 import inspect
 import operator
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 from zlib import crc32
 
 from rayraft.errors import BadCall, BadConfiguration
 from rayraft.util.annotations import signature_of
 from rayraft.versions import between_versions
 
-MergeFunction: TypeAlias = Callable[..., Any]
+type MergeFunction = Callable[..., Any]
 HASH_SLOT_COUNT: Final = 1 << 14  # hash slots; each shard owns a range of them
 MAX_SHARDS: Final = 1024
 _MISSING: Final = object()
@@ -44,7 +42,7 @@ def lookup_by_key_slot(keys: Collection[Any], values: Sequence[int]) -> set[int]
     try:
         if "{" not in "".join(keys):
             return {values[crc32(key.encode()) % HASH_SLOT_COUNT] for key in keys}
-    except (TypeError, UnicodeEncodeError):  # a key is not a string or contains a lone surrogate
+    except TypeError, UnicodeEncodeError:  # a key is not a string or contains a lone surrogate
         pass
     return {values[slot_for_key(key)] for key in keys}
 

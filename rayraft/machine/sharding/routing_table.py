@@ -1,7 +1,5 @@
 """The routing table of a sharded object: which shard owns each slot, and the next move to balance them."""
 
-from __future__ import annotations
-
 import zlib
 from array import array
 from collections import Counter

@@ -1,7 +1,5 @@
 """One shard's view of a sharded object: the slots that it owns, and its latest move."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Container, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -244,7 +242,7 @@ class Shard:
         """
         try:
             keys = [call[positions[call[0]]] for call in calls]
-        except (IndexError, KeyError, TypeError):  # a call is pickled or does not have exactly one key
+        except IndexError, KeyError, TypeError:  # a call is pickled or does not have exactly one key
             keys = []
             for number, call in enumerate(calls):
                 method = call[0] if type(call) is list and len(call) > 1 else ""

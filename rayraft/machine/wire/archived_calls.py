@@ -7,8 +7,6 @@ and holds a successful reply back. Besides the call's usual replies, it may send
 - REFUSED with a node error if the group has no archive or is fenced. Retrying is pointless.
 """
 
-from __future__ import annotations
-
 import enum
 
 ENVELOPE_PREFIX = b"\xc1"  # not a `Consistency`, and never valid MessagePack

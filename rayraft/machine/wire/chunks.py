@@ -5,8 +5,6 @@ until it has the body of an OK reply. An empty piece means that the query is sti
 fetch is the final reply, and BUSY means that the node does not know the ticket.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import NamedTuple
 

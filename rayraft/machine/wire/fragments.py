@@ -1,7 +1,5 @@
 """Reassemble a large request from the entries that `rayraft.replica.fragmenting` has split it into."""
 
-from __future__ import annotations
-
 import mmap
 import struct
 from typing import BinaryIO

@@ -1,7 +1,5 @@
 """Detect query results that are too large to encode between two commands, and stream them to a file."""
 
-from __future__ import annotations
-
 import pickle
 import struct
 import time
@@ -187,7 +185,7 @@ def write_results(results: list[Any], tracebacks: Mapping[int, str], stream: Bin
         start = stream.tell()
         try:
             _write_result(result, tracebacks.get(count, ""), stream)
-        except (OSError, MemoryError):
+        except OSError, MemoryError:
             raise
         except BaseException as error:  # pickling runs the result's own methods, which may raise anything
             stream.seek(start)

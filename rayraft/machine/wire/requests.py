@@ -3,13 +3,11 @@
 A client encodes a request once. The leader and the log treat it as opaque bytes, and only `apply` decodes it.
 """
 
-from __future__ import annotations
-
 import enum
 import struct
 from collections.abc import Callable, Iterator, Sequence
 from operator import itemgetter
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec.structs import astuple
@@ -59,7 +57,7 @@ COMPARISON_RULES = 5  # `compare_and_swap` compares paths, and instances of a sc
 HANDOVER_RULES = 5  # an upgrade does not copy large attributes, so their sets keep their order
 RECOVERY_RULES = 6  # see the table of levels in docs/contributing/formats.md
 LATEST_RULES = 6
-RequestKey: TypeAlias = tuple[int, int]  # (session, number)
+type RequestKey = tuple[int, int]  # (session, number)
 
 _REQUEST_HEADER = struct.Struct("<QQQ")
 SESSION_ID_BYTES = 8  # a request starts with its session

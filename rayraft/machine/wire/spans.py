@@ -1,7 +1,5 @@
 """Latency spans of a traced request, which the leader prepends to its reply."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from statistics import fmean

@@ -1,7 +1,5 @@
 """Spare polls, which carry events while a process's regular poll is on its round trip."""
 
-from __future__ import annotations
-
 import msgspec
 
 from rayraft.machine.api.change_feed import POLL_FROM_CURRENT_POSITION, Poll, encode

@@ -1,7 +1,5 @@
 """The long poll in which a client tells the leader which of its calls wait for a guard, and learns which to resend."""
 
-from __future__ import annotations
-
 import msgspec
 
 WAIT_POLL_PREFIX = b"\xc0"  # no poll of the change feed starts with this byte

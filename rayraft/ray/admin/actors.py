@@ -1,7 +1,5 @@
 """Creates node actors and calls several of them concurrently."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -9,7 +7,7 @@ from contextlib import contextmanager, suppress
 from contextvars import copy_context
 from dataclasses import replace
 from functools import cache, partial
-from typing import Any, TypeVar
+from typing import Any
 
 import ray
 
@@ -29,9 +27,6 @@ from rayraft.ray.process.service import concurrency_groups
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.wire import OLDEST_PROTOCOL, PROTOCOL_VERSION, split
 from rayraft.util.locks import new_lock
-
-Item = TypeVar("Item")
-T = TypeVar("T")
 
 # Makes a call to a dead process fail immediately instead of after a second or two.
 FAIL_FAST_ENV = {"RAY_timeout_ms_task_wait_for_death_info": "0"}
@@ -193,7 +188,7 @@ def restart_process(node: Any) -> None:
     ray.kill(node, no_restart=False)
 
 
-def map_concurrently(work: Callable[[Item], T], items: Iterable[Item]) -> list[T]:
+def map_concurrently[Item, T](work: Callable[[Item], T], items: Iterable[Item]) -> list[T]:
     """Apply ``work`` to each item, up to `MAX_CONCURRENT_GROUPS` at a time, and return the results in order."""
     context, work = copy_context(), inherit_connection(work)  # the context propagates the deadline
     with ThreadPoolExecutor(MAX_CONCURRENT_GROUPS, "rayraft-groups") as pool:

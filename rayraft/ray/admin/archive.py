@@ -1,7 +1,5 @@
 """Attach a running group to an archive, wait for its uploads, and release the archive at shutdown."""
 
-from __future__ import annotations
-
 import logging
 import secrets
 import time

@@ -1,7 +1,5 @@
 """Online backup: one node takes a snapshot, and the caller downloads it."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import deque
 from collections.abc import Callable, Iterator

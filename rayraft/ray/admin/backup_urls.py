@@ -3,8 +3,6 @@
 A group's backup is one object. A sharded object's backup is a prefix with one object per shard.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import secrets

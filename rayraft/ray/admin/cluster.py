@@ -1,7 +1,5 @@
 """Find, reconfigure and shut down groups. `Cluster` is the admin interface to one group."""
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import itertools
@@ -504,7 +502,7 @@ class Cluster(GroupActors):
                         f"no node of {self._name!r} can report its archive, so nothing is uploaded before it shuts "
                         "down. If it has an archive, keep its disks, and start it again to upload the rest"
                     )
-        except (ArchiveFenced, BadConfiguration):  # this group cannot extend the archive
+        except ArchiveFenced, BadConfiguration:  # this group cannot extend the archive
             pass
         except WrongVersion:
             log.warning(

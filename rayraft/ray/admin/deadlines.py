@@ -4,20 +4,14 @@ The operation's entry point sets the deadline in a context variable, so it is no
 at the deadline or at its own timeout, whichever comes first.
 """
 
-from __future__ import annotations
-
 import functools
-import inspect
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
-from typing import ParamSpec, TypeVar
 
+from rayraft.util.annotations import signature_of
 from rayraft.util.parameters import NOT_NEGATIVE, Duration, to_seconds
-
-Arguments = ParamSpec("Arguments")
-Value = TypeVar("Value")
 
 FOREVER = float("inf")
 MIN_WAIT_SECONDS = 0.5  # minimum wait for a call made after the deadline; most nodes respond sooner
@@ -68,9 +62,11 @@ def deadline_extended() -> Iterator[None]:
     _deadline.set(_deadline.get() + time.monotonic() - started)
 
 
-def deadline_from_timeout_argument(method: Callable[Arguments, Value]) -> Callable[Arguments, Value]:
+def deadline_from_timeout_argument[**Arguments, Value](
+    method: Callable[Arguments, Value],
+) -> Callable[Arguments, Value]:
     """Decorate a method so that its ``timeout`` argument sets the deadline for the whole call."""
-    signature = inspect.signature(method)
+    signature = signature_of(method)
 
     @functools.wraps(method)
     def limited(*args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:

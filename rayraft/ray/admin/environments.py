@@ -4,8 +4,6 @@ An actor inherits the environment and job of the process that creates it, and Ra
 settings. A group's new actors are therefore created by one of its existing actors.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import threading
@@ -42,7 +40,7 @@ READY_TIMEOUT_SECONDS = 5.0  # timeout for any of a group's actors to respond
 CREATE_TIMEOUT_SECONDS = 30.0
 
 
-def in_group_environment(cluster: GroupActors, create: Callable[..., T], *arguments: Any, without: Any = None) -> T:
+def in_group_environment[T](cluster: GroupActors, create: Callable[..., T], *arguments: Any, without: Any = None) -> T:
     """Call ``create`` in one of the group's actors other than ``without``, or locally as a fallback. Raises
     NameTaken.
     """
@@ -55,7 +53,7 @@ def in_group_environment(cluster: GroupActors, create: Callable[..., T], *argume
         return create(*arguments)
 
 
-def call_in_any_actor(actors: Iterable[Any], function: Callable[..., T], *arguments: Any) -> T:
+def call_in_any_actor[T](actors: Iterable[Any], function: Callable[..., T], *arguments: Any) -> T:
     """Call ``function`` in the first of ``actors`` to respond. Raises NameTaken, or NoQuorum for other failures."""
     probes = {actor.__ray_ready__.remote(): actor for actor in actors}
     waiting = list(probes)

@@ -1,7 +1,5 @@
 """Collects and merges the event logs of a group's nodes."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple

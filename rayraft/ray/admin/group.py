@@ -1,7 +1,5 @@
 """A group's node actors, and helpers that interpret their reports."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import Counter
@@ -176,7 +174,7 @@ class GroupActors:
             self._handles = self._find_nodes()
         except WrongGroup:
             raise
-        except (NoSuchGroup, NoQuorum):  # it may be restarting
+        except NoSuchGroup, NoQuorum:  # it may be restarting
             pass
 
     @normalize_arguments

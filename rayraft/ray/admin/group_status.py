@@ -1,13 +1,11 @@
 """Combines node reports into the group status shown by `status`, `top`, `ui` and ``cluster.status()``."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 from math import ceil, nan
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from rich.markup import escape
 from rich.table import Table
@@ -27,7 +25,7 @@ from rayraft.replica.histograms import quantile
 from rayraft.replica.status import ReplicaStatus
 from rayraft.util.console import format_duration, format_size, make_table, plain
 
-ReportsByNode: TypeAlias = Mapping[int, NodeReport | Exception]
+type ReportsByNode = Mapping[int, NodeReport | Exception]
 
 # A node's fields by JSON key, split into three tables that each fit in 80 columns.
 MEMBER_COLUMNS = ("node", "state", "member", "role", "term", "lag", "machine")

@@ -1,7 +1,5 @@
 """Deliver admin requests to a group's leader, across changes of the leader and of the membership."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 

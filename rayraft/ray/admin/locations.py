@@ -1,7 +1,5 @@
 """Tracks which machine each node of a running group is on, from node reports and the Ray cluster's record."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Asks Ray for what `MachineStatus` needs besides the nodes' reports."""
 
-from __future__ import annotations
-
 from rayraft.errors import BadConfiguration
 from rayraft.ray.admin.group_status import GroupStatus
 from rayraft.ray.admin.locations import current_group_record

@@ -1,12 +1,10 @@
 """The machines of an object as `status`, `top` and `ui` show them. This module is pure."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from types import MappingProxyType
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from rich.text import Text
 
@@ -18,9 +16,9 @@ from rayraft.ray.machines.placement import MACHINE_LABEL, UNCONSTRAINED_PLACEMEN
 from rayraft.ray.machines.view import Condition, MachineState, view_machines
 
 # A string says why the supervisor was not asked. None means that it is not running.
-SupervisorAnswer: TypeAlias = Supervision | Exception | str | None
+type SupervisorAnswer = Supervision | Exception | str | None
 # Returns Ray's live machines, named by the given label, or None if they are unknown, as through a gateway.
-MachineLister: TypeAlias = Callable[[str], Sequence[Machine] | None]
+type MachineLister = Callable[[str], Sequence[Machine] | None]
 NOT_ASKED = "it was not asked"
 MAX_LISTED = 5  # for the nodes of a machine and the actions on them, of which a sharded object has many
 

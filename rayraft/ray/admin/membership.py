@@ -7,8 +7,6 @@ The supervisor and any number of clients may change a group at the same time. A 
 therefore goes through `change_members`, which commits it only on top of the membership that it was decided for.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import itertools

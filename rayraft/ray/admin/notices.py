@@ -1,7 +1,5 @@
 """One-line notices that `rayraft.start` prints for users of scripts and notebooks."""
 
-from __future__ import annotations
-
 import logging
 import sys
 

@@ -4,8 +4,6 @@ A skip or an upgrade is decided in the log, in two phases (`rayraft.replica.faul
 the decision when it applies the command, including when it replays its log much later.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Makes the running nodes of a group try again after all of them have refused to replay its log."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any

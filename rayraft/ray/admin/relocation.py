@@ -11,8 +11,6 @@ Invariants (`check_moves` verifies the first three):
    cohosted nodes, so a mix of two plans could put two members on one machine.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Collection, Mapping, Sequence, Set

@@ -1,12 +1,10 @@
 """Online scaling and rolling restarts."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import closing, contextmanager, suppress
-from typing import Any, TypeAlias
+from typing import Any
 
 import ray
 from ray.exceptions import ActorDiedError
@@ -55,7 +53,7 @@ SNAPSHOT_TIME_SHARE = 0.1  # of the remaining time, so that slow snapshots do no
 RESTART_RECOVERY_TIMEOUT_SECONDS = 20.0
 RESTORE_PREFERRED_LEADERS_SECONDS = 60.0  # timeout for finding the leader and restoring the preferred leaders
 SHARES_MACHINE = "shares its machine with another voter"
-Progress: TypeAlias = Callable[[str], None]
+type Progress = Callable[[str], None]
 
 
 def ignore_progress(_: str) -> None:

@@ -1,7 +1,5 @@
 """The metric by which an alert tells a group that was shut down from one that has vanished."""
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Final
 

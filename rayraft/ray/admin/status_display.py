@@ -1,7 +1,5 @@
 """The dicts that ``cluster.status()`` returns, which a notebook or the REPL shows as a table."""
 
-from __future__ import annotations
-
 import html
 import io
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Take snapshots before nodes stop, so that they replay nothing when they start, possibly with other packages."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Collection, Iterator

@@ -1,7 +1,5 @@
 """Decides what becomes of an object if some of its nodes are switched off. This module is pure."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping, Set
 from typing import NamedTuple

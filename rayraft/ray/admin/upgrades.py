@@ -1,7 +1,5 @@
 """Online class upgrades. Every node performs a dry run first, then a single log command applies the upgrade."""
 
-from __future__ import annotations
-
 import importlib
 import logging
 from collections.abc import Callable, Sequence

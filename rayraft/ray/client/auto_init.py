@@ -3,17 +3,15 @@
 A check before each call would race with the loss of the connection, so the decision is made inside Ray's own check.
 """
 
-from __future__ import annotations
-
 import sys
 import traceback
 from collections.abc import Callable, Iterator
 from itertools import dropwhile
-from typing import Any, TypeAlias
+from typing import Any
 
 from rayraft.ray.private import wrap_auto_init_flag
 
-Rule: TypeAlias = Callable[[], bool | None]
+type Rule = Callable[[], bool | None]
 
 
 class AutoInitGuard:

@@ -1,7 +1,5 @@
 """Establish a client's link to one node, and use Ray remote calls until it is up."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import threading

@@ -4,8 +4,6 @@ Ray Client waits for its server without a timeout almost everywhere, even to reg
 It also selects its connection per thread, so a new thread does not inherit an ``allow_multiple=True`` connection.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import sys
@@ -28,7 +26,6 @@ from rayraft.util.locks import new_rlock
 
 Arguments = ParamSpec("Arguments")
 Value = TypeVar("Value")
-Function = TypeVar("Function", bound=Callable[..., Any])
 
 PING_TIMEOUT_SECONDS = 1.0  # after a deadline, a server that is silent for this long counts as unreachable
 CLOSE_TIMEOUT_SECONDS = 3.0  # time for the server to acknowledge a disconnect
@@ -251,13 +248,15 @@ def disconnected_error() -> ClientClosed:
     )
 
 
-def inherit_connection(work: Callable[Arguments, Value], *, may_block: bool = False) -> Callable[Arguments, Value]:
+def inherit_connection[**Arguments, Value](
+    work: Callable[Arguments, Value], *, may_block: bool = False
+) -> Callable[Arguments, Value]:
     """Return ``work`` for another thread to run with this thread's Ray Client connection, if it has one."""
     connection = current_connection()
     return work if connection is None else connection.bind(work, may_block=may_block)
 
 
-def run_with_timeout(work: Callable[[], Value], timeout_s: float, handle: Handle | None = None) -> Value:
+def run_with_timeout[Value](work: Callable[[], Value], timeout_s: float, handle: Handle | None = None) -> Value:
     """Call ``work``, through `RayClientConnection.run` if ``handle`` or else this thread uses Ray Client."""
     if CLIENT_WORKER_MODULE not in sys.modules:
         return work()
@@ -265,13 +264,13 @@ def run_with_timeout(work: Callable[[], Value], timeout_s: float, handle: Handle
     return work() if connection is None else connection.run(work, timeout_s)
 
 
-def run_until_deadline(work: Callable[[], Value], default_s: float = LOOKUP_TIMEOUT_SECONDS) -> Value:
+def run_until_deadline[Value](work: Callable[[], Value], default_s: float = LOOKUP_TIMEOUT_SECONDS) -> Value:
     """Call `run_with_timeout` with the current operation's deadline, or with ``default_s`` if it has none."""
     left = seconds_left()
     return run_with_timeout(work, default_s if left == FOREVER else left)
 
 
-def honors_deadline(lookup: Callable[Arguments, Value]) -> Callable[Arguments, Value]:
+def honors_deadline[**Arguments, Value](lookup: Callable[Arguments, Value]) -> Callable[Arguments, Value]:
     """Decorate a function that waits for Ray so that it runs through `run_until_deadline`."""
 
     @functools.wraps(lookup)
@@ -281,7 +280,7 @@ def honors_deadline(lookup: Callable[Arguments, Value]) -> Callable[Arguments, V
     return limited
 
 
-def in_cluster_of_handle(work: Function) -> Function:
+def in_cluster_of_handle[Function: Callable[..., Any]](work: Function) -> Function:
     """Decorate a function so that it uses the connection and the timeout of its first argument, a handle."""
 
     @functools.wraps(work)

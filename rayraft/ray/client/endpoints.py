@@ -5,8 +5,6 @@ handle and its link, if there is one. A *watch* is a long poll for a change of l
 this group's actors from those of another group that has taken its name.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import threading

@@ -4,8 +4,6 @@ After either event, the process may be killed at any time without Python being n
 is interrupted, so that it ends too.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

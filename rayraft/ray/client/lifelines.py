@@ -5,8 +5,6 @@ first opened once `rayraft.this_process` has been called, because until then no 
 to exit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import threading

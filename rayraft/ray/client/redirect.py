@@ -1,7 +1,5 @@
 """Connect the client of an unsharded group to its shards, once it has any (`rayraft.sharding.redirect`)."""
 
-from __future__ import annotations
-
 from functools import partial
 from importlib import import_module
 

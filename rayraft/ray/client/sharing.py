@@ -5,8 +5,6 @@ handle does not connect. Ray holds a lock while it unpickles task arguments, and
 the same lock, so waiting for a reply there would deadlock.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Rules for Ray objects, such as references and actor handles, in arguments, in results and in `rayraft.get`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import ray

@@ -1,7 +1,5 @@
 """The supervisor's watch on a group's machines, for the event log and the metrics."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

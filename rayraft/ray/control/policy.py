@@ -20,8 +20,6 @@ another stopped. Invariants, which `check_invariants` verifies:
 9. The only voter that is removed without a replacement is a draining witness beside a single full voter.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Sequence, Set

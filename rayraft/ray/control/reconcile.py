@@ -1,7 +1,5 @@
 """One reconciliation pass of the supervisor: observe the group, and execute the resulting operations."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import threading

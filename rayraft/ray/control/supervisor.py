@@ -5,8 +5,6 @@ the group, on the group's disks or in Ray, so Ray can restart it anywhere at any
 harmless, because a node can replace another only while that node is still a member.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -1,7 +1,5 @@
 """Ties a handle to the group that it was made for. A name does not: it can be reused in any Ray cluster."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Iterator, Mapping
 from concurrent import futures

@@ -1,7 +1,5 @@
 """Link endpoints: a node's address and key, which peers and clients obtain through Ray."""
 
-from __future__ import annotations
-
 import functools
 import logging
 import os

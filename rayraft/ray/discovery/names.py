@@ -1,12 +1,10 @@
 """The names of a group's Ray actors, and actor lookup by name."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Collection, Iterable, Mapping
 from concurrent.futures import wait
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 import ray
 from ray.actor import ActorHandle
@@ -23,8 +21,8 @@ from rayraft.sharding.layout import ShardLayout
 if TYPE_CHECKING:
     from rayraft.ray.spec import Vitals
 
-NodeKey: TypeAlias = tuple[str, NodeId]  # a group name and a node ID
-HostAndVitals: TypeAlias = "tuple[ActorHandle, Vitals | None]"  # a node's host, and the vitals it reports
+type NodeKey = tuple[str, NodeId]  # a group name and a node ID
+type HostAndVitals = "tuple[ActorHandle, Vitals | None]"  # a node's host, and the vitals it reports
 NAMESPACE = "rayraft"
 _SHARD_NAME_PATTERN = re.compile(r"(.+)#(\d+)")
 _HOST_PREFIX = "nodes-"  # starts the second part of a host actor's name

@@ -4,8 +4,6 @@ Records are kept in the Ray head's key-value store. While the head is unreachabl
 on the nodes and their disks alone.
 """
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace

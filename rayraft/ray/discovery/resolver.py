@@ -1,7 +1,5 @@
 """Keep a node's actor handle current. A node that changes machines gets a new actor with the same name."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -1,7 +1,5 @@
 """Which attributes of an actor are its state, and the check that none is forgotten."""
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """``save_every``: a thread saves the state, so that calls need not."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

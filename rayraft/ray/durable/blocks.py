@@ -4,8 +4,6 @@ The root of a small state is its pickle. Any other leads to a `Manifest`, which 
 large manifest is itself stored in blocks, so a save sends only the changed parts of that too.
 """
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Call a durable actor's store, and wait while it is down."""
 
-from __future__ import annotations
-
 import logging
 import math
 import time

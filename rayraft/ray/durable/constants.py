@@ -1,7 +1,5 @@
 """The values that a durable actor need not save for as long as they stay as they are."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import dataclasses

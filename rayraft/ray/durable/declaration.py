@@ -1,7 +1,5 @@
 """The arguments of `durable`, and the checks that they fit a class and its instance."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import json

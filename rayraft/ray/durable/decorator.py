@@ -5,8 +5,6 @@ creates itself, and only that subclass gets the wrappers. It is created last, so
 those that later subclasses and decorators add.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import types

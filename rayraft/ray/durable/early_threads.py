@@ -1,7 +1,5 @@
 """The threads that an actor's ``__init__`` starts, whose changes the stored state would replace."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Iterator, Mapping

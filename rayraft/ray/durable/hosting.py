@@ -1,7 +1,5 @@
 """What a durable actor asks Ray and Serve: who it is, and which call is running."""
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

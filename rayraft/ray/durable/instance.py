@@ -1,7 +1,5 @@
 """Read and write the attributes of an actor, wherever Python or PyTorch keeps them."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Iterable, Mapping

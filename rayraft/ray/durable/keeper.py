@@ -1,7 +1,5 @@
 """Save an actor's state when a call ends, and wait for the commit before the caller hears anything."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys

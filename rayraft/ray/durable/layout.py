@@ -1,7 +1,5 @@
 """The keys of one actor in a `KeyValue`. They are a format: see "Stored keys" in the reference of durable actors."""
 
-from __future__ import annotations
-
 from urllib.parse import unquote
 
 import msgspec

@@ -1,7 +1,5 @@
 """Give a newly constructed actor its stored state."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ Ray stores the wrappers by value, and a later version of rayraft may load them w
 they only call functions of this module, whose names and parameters must not change.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect
@@ -235,7 +233,7 @@ async def run_async_generator(call: Call, generator: Any) -> AsyncIterator[Any]:
                 raise outcome.value
             try:
                 item = (await call.keeper.finish_async(call, outcome, is_step=True)).value
-            except (Exception, asyncio.CancelledError):
+            except Exception, asyncio.CancelledError:
                 with inside_call():
                     await generator.aclose()
                 raise

@@ -1,7 +1,5 @@
 """The record of the class and the constructor arguments that a state comes from, and the checks against it."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable, Mapping
 from types import MethodType
@@ -40,7 +38,7 @@ class Arguments:
         try:
             self.given = concealed(plain_arguments(bound, args, kwargs))
             self.defaults = concealed(plain_arguments(bound, (), {}))
-        except (TypeError, ValueError):  # a decorator has changed the signature, or there is none
+        except TypeError, ValueError:  # a decorator has changed the signature, or there is none
             self.given = self.defaults = PlainArguments({}, [])
 
 

@@ -1,7 +1,5 @@
 """The outcomes of recent calls that changed the state, with which an actor answers Ray's retries."""
 
-from __future__ import annotations
-
 import pickle
 import threading
 from collections import OrderedDict, deque

@@ -1,7 +1,5 @@
 """Which process may write an actor's keys."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Walk the objects that an actor's attributes hold."""
 
-from __future__ import annotations
-
 import gc
 from collections import deque
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 That is references to the actor itself, Ray's objects, and objects that calls wait for.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable
@@ -185,7 +183,7 @@ class Dump:
 def _registered_reducer(kind: type) -> Reduce | None:
     try:
         return ValuePickler.dispatch_table[kind]  # type: ignore[no-any-return]
-    except (KeyError, TypeError):  # the latter for an unhashable class
+    except KeyError, TypeError:  # the latter for an unhashable class
         return None
 
 

@@ -5,8 +5,6 @@
 3. A constant contains the values of the finished references in it. Its pending ones are saved beside it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import pickle
 import secrets

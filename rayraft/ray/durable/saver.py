@@ -1,7 +1,5 @@
 """Turn an actor's state into changes of its keys, and commit them in order."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

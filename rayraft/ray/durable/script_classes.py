@@ -1,7 +1,5 @@
 """Find the running code's version of a class that is defined in a script, for the instances in a stored state."""
 
-from __future__ import annotations
-
 import io
 import pickle
 import sys

@@ -1,7 +1,5 @@
 """Split bytes into blocks so that most blocks of their previous version recur, even if they have moved."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Pickle the state at a moment when it is consistent, and stage with it what the retry of each call must get."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterator

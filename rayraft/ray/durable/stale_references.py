@@ -1,7 +1,5 @@
 """Find a transient attribute that still refers to an object which the stored state has replaced."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

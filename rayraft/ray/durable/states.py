@@ -1,7 +1,5 @@
 """List and delete the states in a store, from outside of their actors."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import msgspec

@@ -1,7 +1,5 @@
 """Read and write one actor's state in a `KeyValue`, in requests of a bounded size."""
 
-from __future__ import annotations
-
 import secrets
 import shlex
 import time

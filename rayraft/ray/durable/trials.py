@@ -1,7 +1,5 @@
 """Decide when a state needs a trial load, which costs about as much as the pickle itself."""
 
-from __future__ import annotations
-
 import enum
 import sys
 from collections.abc import Iterable

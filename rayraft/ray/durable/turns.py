@@ -3,8 +3,6 @@
 A *turn* is a stretch of a call's code: a whole method, one step of a generator, or a coroutine between two waits.
 """
 
-from __future__ import annotations
-
 import dis
 import sys
 import threading

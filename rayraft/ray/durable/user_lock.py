@@ -1,7 +1,5 @@
 """The lock that ``lock=`` names, which rayraft and the actor's code must be able to hold on one thread at once."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Pickle and load a durable actor's state and results, and refuse a state that a restart would not bring back."""
 
-from __future__ import annotations
-
 import io
 import pickle
 from collections import deque

@@ -4,8 +4,6 @@ Demand is expressed as placeholder actors. Unlike `request_resources`, they do n
 they exit with the process that created them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import secrets

@@ -1,7 +1,5 @@
 """Disk discovery: each machine scans its own disks for a group's data. `survey_tasks` runs the scans."""
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import os
@@ -435,7 +433,7 @@ def read_locations(directory: str | Path) -> dict[NodeId, Place]:
         if rest != b"%08x\n" % zlib.crc32(line):
             return {}
         return msgspec.json.decode(line, type=dict[NodeId, Place])
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return {}
 
 

@@ -1,7 +1,5 @@
 """Detect draining machines: spot instances with a preemption notice, and machines drained by an operator."""
 
-from __future__ import annotations
-
 import logging
 import math
 

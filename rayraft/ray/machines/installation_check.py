@@ -1,7 +1,5 @@
 """Detects machines whose rayraft installation differs from the driver's, and so cannot run its actors."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import ray

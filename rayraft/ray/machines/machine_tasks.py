@@ -1,7 +1,5 @@
 """Run a short Ray task on a given machine."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -9,15 +9,13 @@ A `Place` pins a node's actor to a machine, and the node moves only with its dis
    (`rayraft.ray.startup.plan`, `rayraft.ray.admin.relocation`).
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from types import MappingProxyType
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 
@@ -71,7 +69,7 @@ class Placement(msgspec.Struct, frozen=True, kw_only=True):
 
 
 UNCONSTRAINED_PLACEMENT = Placement()
-PlacementLike: TypeAlias = Placement | Mapping[str, str] | Sequence[str] | None
+type PlacementLike = Placement | Mapping[str, str] | Sequence[str] | None
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,5 @@
 """Process exit checks: query other machines for whether client processes have exited."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Iterable
 from concurrent.futures import TimeoutError as FutureTimeout  # not the built-in class before Python 3.11

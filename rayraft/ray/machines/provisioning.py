@@ -1,7 +1,5 @@
 """Requests the machines that an operation needs from the autoscaler, and waits for them."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import time

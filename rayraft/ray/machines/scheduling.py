@@ -3,8 +3,6 @@
 The autoscaler never considers a machine with a live actor idle, so these actors share machines with the group's nodes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Collection, Iterable

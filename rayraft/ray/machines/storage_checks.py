@@ -3,8 +3,6 @@
 These checks run on the nodes' machines. They report nothing if the system cannot tell.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Survey the machines for a group's data by running a short task on each."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

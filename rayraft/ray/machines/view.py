@@ -7,8 +7,6 @@ Invariants, which `MachineView.check_invariants` verifies:
 2. A draining or lost machine is never free.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections import Counter

@@ -1,7 +1,5 @@
 """The thread that uploads a node's log while the node leads, so that the event loop never waits for the store."""
 
-from __future__ import annotations
-
 import random
 import threading
 import time

@@ -1,7 +1,5 @@
 """The node side of a backup: save the state while serving, then return it in chunks."""
 
-from __future__ import annotations
-
 import secrets
 import shutil
 import threading

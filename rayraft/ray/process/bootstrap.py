@@ -10,8 +10,6 @@
 The process may restart between any two steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Tie a node's directory to this process and its Ray cluster: acquire its lease, and locate its host watermark."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

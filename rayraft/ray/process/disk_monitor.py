@@ -10,8 +10,6 @@
 4. An abandoned backup is deleted.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import threading
@@ -78,7 +76,7 @@ class DiskMonitor:
             except (DamagedLog, LostDisk) as error:
                 self._loop.fail(error)
                 return
-            except (RayraftError, OSError):  # the node has stopped or its disk hangs; the next write reports that
+            except RayraftError, OSError:  # the node has stopped or its disk hangs; the next write reports that
                 pass
 
     def check_disk(self) -> None:
@@ -179,6 +177,6 @@ def _inode(path: Path) -> tuple[int, int] | None:
     """Return the device and inode of ``path``, or None if it does not exist. Raises OSError otherwise."""
     try:
         info = os.stat(path)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     return info.st_dev, info.st_ino

@@ -1,7 +1,5 @@
 """Find the command that caused replicas to diverge."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable

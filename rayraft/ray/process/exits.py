@@ -5,8 +5,6 @@ that comes after the command has returned is blamed on nothing, so every replay 
 therefore refused, or made immediate.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import signal

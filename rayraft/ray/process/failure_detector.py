@@ -4,8 +4,6 @@ Each such process keeps a dedicated connection to every node. A closed connectio
 a proxy or firewall dropped the connection. Only the process's machine can tell which, so it is queried at once.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Scheduling full garbage collections, which pause a node for seconds if its state is large."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

@@ -6,8 +6,6 @@
 3. Shards share a key, because the nodes on one host are forked from one process.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Long polls by clients that wait for a change in leader or membership."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

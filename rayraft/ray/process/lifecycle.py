@@ -1,7 +1,5 @@
 """The node lifecycle: start from disk, serve, fail, and stop or be removed."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

@@ -4,8 +4,6 @@ Input arrives over a *link*, which is a direct connection to a peer or a client,
 `Hub` holds all links. A `View` is the term, leader and members that this node reports to clients.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random
@@ -560,7 +558,7 @@ class RaftLoop:
                     link.send(Kind.ROUND_TRIPS, NO_NUMBER, encode_round_trips(self._locality.round_trips()))
                 elif kind == Kind.ROUND_TRIPS:
                     self._locality.on_report(link, decode_round_trips(body))
-            except (msgspec.DecodeError, UnicodeDecodeError, struct.error):
+            except msgspec.DecodeError, UnicodeDecodeError, struct.error:
                 link.drop()
                 return
 

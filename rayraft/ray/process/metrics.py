@@ -3,8 +3,6 @@
 In Prometheus, each name has the prefix ``ray_``, and counters have the suffix ``_total``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -1,7 +1,5 @@
 """What a node keeps beside its log: its identity, its initial class and its peers' locations."""
 
-from __future__ import annotations
-
 import shutil
 import threading
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Record a node's events for `rayraft events`."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import threading

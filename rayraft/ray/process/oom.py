@@ -3,8 +3,6 @@
 A killed process cannot report why it died, so each process leaves a record that lets its successor find the cause.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

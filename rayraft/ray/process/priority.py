@@ -4,8 +4,6 @@ Every phase of an election waits on a node, so nodes take priority over compute 
 niceness of 15, below its own processes. At that niceness, a node would wait for busy tasks before each reply.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

@@ -1,7 +1,5 @@
 """Describe a node for `rayraft status`, the supervisor and `start`."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from typing import Any

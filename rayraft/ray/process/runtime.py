@@ -1,7 +1,5 @@
 """The Ray services that a node depends on: peer actors, its machine's address, and metrics export."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Protocol

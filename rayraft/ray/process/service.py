@@ -1,7 +1,5 @@
 """The operations that peers, clients and operators call on a node."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

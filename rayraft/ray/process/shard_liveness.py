@@ -1,7 +1,5 @@
 """Ask the other shards of an object whether they receive keepalives from client processes."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from concurrent.futures import as_completed
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Name the command that keeps a node from reporting its status."""
 
-from __future__ import annotations
-
 import sys
 import traceback
 from collections.abc import Callable, Collection

@@ -7,8 +7,6 @@
 - A *reply slot* is the queue on which a peer's remote call waits for its reply, which may carry messages to that peer.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import threading

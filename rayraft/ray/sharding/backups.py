@@ -1,7 +1,5 @@
 """Backups of a sharded object: a directory with one file per shard, usable only as a complete set."""
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 from collections.abc import Iterator

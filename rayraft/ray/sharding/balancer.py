@@ -1,7 +1,5 @@
 """Maintain a sharded object as a whole. Each shard also has its own `GroupSupervisor`."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import threading

@@ -1,7 +1,5 @@
 """Find sharded objects and manage their shards as a unit."""
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 from collections.abc import Callable, Iterator, Mapping, Sequence

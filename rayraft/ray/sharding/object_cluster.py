@@ -1,7 +1,5 @@
 """The admin interface to an object that was started without shards, and may be sharded at any time."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable, Iterator

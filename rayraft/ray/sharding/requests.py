@@ -1,7 +1,5 @@
 """Store an operator's target for the number of shards, and follow or drive the reshard."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

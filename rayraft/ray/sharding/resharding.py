@@ -1,14 +1,12 @@
 """Execute a reshard on Ray: send the commands of its plan, and start and size new shards."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec import structs
 
@@ -57,9 +55,9 @@ REQUEST_TIMEOUT_SECONDS = 60.0  # timeout for one admin request, so that a shard
 ABORT_TIMEOUT_SECONDS = 10.0  # for ending the move in progress after a timeout or Ctrl-C
 MAX_START_ATTEMPTS = 5  # attempts to start new shards
 BOOTSTRAP_ABANDONED_AFTER_SECONDS = 30.0  # until then, another client may be bootstrapping a new shard
-FindShard: TypeAlias = Callable[[int], Cluster]  # looks up one of the object's shards by number
-HasJoined: TypeAlias = Callable[[int], bool]  # asks whether a shard is in the routing table now
-Warn: TypeAlias = Callable[[str], None]
+type FindShard = Callable[[int], Cluster]  # looks up one of the object's shards by number
+type HasJoined = Callable[[int], bool]  # asks whether a shard is in the routing table now
+type Warn = Callable[[str], None]
 LEADER_TIMEOUT_SECONDS = 60.0
 
 
@@ -314,7 +312,7 @@ def _resize(shard: GroupActors, size: GroupSize) -> None:
     while GroupSize.of(before := _configuration(shard)) != size:
         try:
             _change_one_member(shard, before, size)
-        except (MembershipRefused, NotEnoughMachines):
+        except MembershipRefused, NotEnoughMachines:
             if deadline_expired() or _configuration(shard) == before:  # otherwise another reshard is doing the same
                 raise
 

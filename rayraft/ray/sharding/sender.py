@@ -1,7 +1,5 @@
 """Send the commands of a plan (`rayraft.sharding.operations`) to an object's shards."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Execute the plan that starts an object (`rayraft.sharding.startup`) on Ray."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace

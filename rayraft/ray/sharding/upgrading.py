@@ -1,7 +1,5 @@
 """Upgrade the class of a sharded object, by executing the plans of `rayraft.sharding.upgrading`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import closing
 from typing import Any

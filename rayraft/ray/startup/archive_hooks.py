@@ -1,7 +1,5 @@
 """The archive work after a group is up: attach it, check that it is not stale, and flush it when the program ends."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import secrets
@@ -155,7 +153,7 @@ def _flush_at_exit(name: str) -> None:
             group = GroupActors(group_name, find_nodes(group_name, running))
             if find_archive(group.quick_reports(), had_archive=True).exists:
                 finish(group)
-        except (NoSuchGroup, ArchiveFenced):
+        except NoSuchGroup, ArchiveFenced:
             pass
         except RayraftError as error:
             log.error(f"{group_name!r} may have commands that exist only on its disks: {error}")

@@ -1,7 +1,5 @@
 """Carries out the part of a start decision that concerns an archive: wait, set disks aside, take over, restore."""
 
-from __future__ import annotations
-
 import logging
 import secrets
 import time

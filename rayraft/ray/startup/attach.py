@@ -1,7 +1,5 @@
 """Attaches `start` to a group that is already running."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Mapping

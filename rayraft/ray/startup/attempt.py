@@ -1,16 +1,12 @@
 """Repeats a `start` whose nodes reveal something that its decision did not know."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from rayraft.errors import ArchiveInUse, DamagedLog, DamagedSnapshot, LostDisk, RayraftError, StorageError
 from rayraft.ray.spec import NodeReport
 
 MAX_LOST_CLAIMS = 3
-T = TypeVar("T")
 
 
 class ArchiveClaimLost(ArchiveInUse):
@@ -31,7 +27,7 @@ class StartAttempt:
                 self.damage.setdefault(report.identity.disk_id, report.error)
 
 
-def retry_start(start: Callable[[StartAttempt], T]) -> T:
+def retry_start[T](start: Callable[[StartAttempt], T]) -> T:
     """Call ``start`` until it succeeds, or fails without learning anything. It must stop its nodes when it fails."""
     previous, lost_claims = StartAttempt(), 0
     while True:

@@ -1,7 +1,5 @@
 """Finds evidence that a group existed before, even though none of its disks was found. It must not start empty."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

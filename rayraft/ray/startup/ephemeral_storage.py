@@ -1,7 +1,5 @@
 """Refuses to create a group on storage that will be deleted."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterable, Mapping
 from pathlib import Path

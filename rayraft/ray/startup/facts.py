@@ -1,7 +1,5 @@
 """Gathers the facts for `decide_start`, and turns its refusals into errors. It moves no disk and claims no archive."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

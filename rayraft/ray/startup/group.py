@@ -1,7 +1,5 @@
 """Starts one group: attaches to it or launches it, then sets up its archive, supervisor and class."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Sequence

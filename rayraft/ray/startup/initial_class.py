@@ -5,8 +5,6 @@ the source of the user's modules before its identity is sealed. The node runs th
 edits to the files or the class passed to `start`. The identity describes the class.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Launches a group that is not running: starts its nodes, then bootstraps the group or resumes it from disk."""
 
-from __future__ import annotations
-
 import contextlib
 import multiprocessing
 import secrets

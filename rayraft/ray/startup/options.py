@@ -1,7 +1,5 @@
 """Validates the arguments of `start` before any machine is contacted or any node is started."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Mapping, Sequence

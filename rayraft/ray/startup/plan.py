@@ -1,7 +1,5 @@
 """Plans where a stopped group's nodes start, based on the data found on each machine."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections import Counter

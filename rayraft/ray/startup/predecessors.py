@@ -3,8 +3,6 @@
 They include the groups that were restored from the same backup, and those that took the original's place later.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Iterator
 from itertools import count

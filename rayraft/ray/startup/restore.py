@@ -1,7 +1,5 @@
 """Start a new group from a backup or an archive."""
 
-from __future__ import annotations
-
 import importlib.util
 import logging
 import os

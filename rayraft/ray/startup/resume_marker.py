@@ -3,8 +3,6 @@
 The marker is a key in Ray's key-value store. It expires, because its process may be killed.
 """
 
-from __future__ import annotations
-
 import time
 
 from rayraft.ray.admin.deadlines import poll

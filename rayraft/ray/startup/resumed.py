@@ -3,8 +3,6 @@
 The nodes of a resumed group upload nothing until then (`rayraft.replica.archiving`), so a refusal leaves no trace.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from rayraft.archive.ownership import ResumedGroup, ResumeVerdict, has_writer_stopped, judge_resumed

@@ -1,7 +1,5 @@
 """Start an object: bootstrap it, resume it from its disks, or connect to it if it is already running."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Refuses constructor arguments that an existing object would ignore."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Compares the class passed to `start` with the code that an existing object runs, and upgrades or refuses."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple

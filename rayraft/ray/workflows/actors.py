@@ -1,7 +1,5 @@
 """The names, placement and lifetime of the actors that serve a coordinator's workflows."""
 
-from __future__ import annotations
-
 import time
 import warnings
 from collections.abc import Callable, Collection

@@ -1,7 +1,5 @@
 """Create workers for the pools that need them, and preserve the environments of pools without workers."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Mapping

@@ -5,8 +5,6 @@ appear in a message. That store and package pinning are private Ray APIs. Withou
 False and the workers stay alive to hold the environment.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Workflow steps as Ray tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

@@ -5,8 +5,6 @@ The dispatcher, one actor per coordinator, stays up while any run is unfinished 
 that were stored before there were pools use one shared pool, whose workers never exit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import logging

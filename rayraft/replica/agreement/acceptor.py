@@ -1,7 +1,5 @@
 """What one node has vouched for, across terms and restarts."""
 
-from __future__ import annotations
-
 from rayraft.machine.checks.results import NO_CHECKSUM, Checksum, ResultChain
 from rayraft.raft.log import RaftLog
 from rayraft.replica.faults.health import StateHealth

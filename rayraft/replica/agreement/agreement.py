@@ -8,8 +8,6 @@ once a majority has matched it, either by computing the same results or by loadi
 what a node remembers for that.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial

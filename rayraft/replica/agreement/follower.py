@@ -1,7 +1,5 @@
 """A follower's part in the agreement on results, for one term."""
 
-from __future__ import annotations
-
 from rayraft.machine.checks.observer import differing_commands
 from rayraft.machine.protocol import StateMachine
 from rayraft.raft.raft import Raft

@@ -1,7 +1,5 @@
 """A leader's part in the agreement on results, once it has taken over."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass
 

@@ -1,9 +1,6 @@
 """What a leader and its followers tell each other about results. Each message travels in an `Extension`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TypeAlias
 
 import msgspec
 
@@ -55,8 +52,8 @@ class Report(msgspec.Struct, array_like=True, tag=4):
     objection: Objection | None = None
 
 
-ResultMessage: TypeAlias = Question | Answer | Proposal | Report
-Send: TypeAlias = Callable[[NodeId, ResultMessage], None]
+ResultMessage = Question | Answer | Proposal | Report
+type Send = Callable[[NodeId, ResultMessage], None]
 
 encode_message: Callable[[ResultMessage], bytes] = msgspec.msgpack.Encoder().encode
 decode_message: Callable[[bytes], ResultMessage] = msgspec.msgpack.Decoder(ResultMessage).decode

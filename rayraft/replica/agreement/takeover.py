@@ -1,7 +1,5 @@
 """A new leader makes sure that its state has every result that a caller may have heard."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable
 

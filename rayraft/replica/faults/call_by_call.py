@@ -1,7 +1,5 @@
 """Applying an entry one call at a time, to identify a poison call or to skip one."""
 
-from __future__ import annotations
-
 import io
 import pickle
 import pickletools

@@ -23,8 +23,6 @@ Terms:
   grace period, until the start times out.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable, Iterable, Sequence

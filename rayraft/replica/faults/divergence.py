@@ -1,7 +1,5 @@
 """The results of comparing replica states: the verdict in the log, and the divergence that is reported."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 

@@ -10,8 +10,6 @@ different digests under different tags. A *divergence* is the record of a mismat
 describes the cause, once that is known.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 

@@ -4,8 +4,6 @@ The new state comes from another node's snapshot plus the later entries in this 
 the node still votes, acknowledges entries and, if necessary, leads. It does not serve clients.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from rayraft.raft.raft import Raft

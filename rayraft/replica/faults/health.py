@@ -1,7 +1,5 @@
 """Whether a node can serve from its state, and if not, why it is halted."""
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass, field
 

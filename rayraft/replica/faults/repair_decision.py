@@ -4,8 +4,6 @@ Real and simulated operators call `decide`, send the requests that it returns, a
 stale and the requests late, because the leader checks each request against its log (`rayraft.raft.repairs`).
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

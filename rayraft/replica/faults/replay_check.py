@@ -7,8 +7,6 @@ The leader logs its package versions once per term, and with each entry the outc
 the previous one. The last entries have no successor yet, so each node also keeps its own latest outcomes on its disk.
 """
 
-from __future__ import annotations
-
 import logging
 import traceback
 from collections.abc import Iterator

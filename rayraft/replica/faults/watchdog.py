@@ -1,7 +1,5 @@
 """Detects a leader whose disk or machine stalls, so that it sends heartbeats but makes little progress."""
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Run part of a command in a forked child, to see what it does without keeping any of its effects."""
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -10,8 +10,6 @@
 6. It is never forked while another thread is in the middle of user code (`rayraft.machine.user_code`).
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import fcntl

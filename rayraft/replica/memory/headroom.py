@@ -4,8 +4,6 @@ The machine and every cgroup above the process (v1 or v2) may impose a limit. Us
 it includes other nodes in the same container. The page cache is reclaimable and does not count.
 """
 
-from __future__ import annotations
-
 import contextlib
 import mmap
 import os
@@ -67,7 +65,7 @@ def heap_bytes() -> int:
     """Return this process's anonymous resident memory, which is the most that copy-on-write can duplicate."""
     try:
         _, resident, shared, *_ = map(int, (PROC_ROOT / "self/statm").read_text().split())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
     return (resident - shared) * mmap.PAGESIZE
 
@@ -141,7 +139,7 @@ def _cgroup_memory_usage(cgroup: Path, total: int) -> MemoryUsage | None:
 def _read_int(file: Path) -> int | None:
     try:
         return int(file.read_bytes())
-    except (OSError, ValueError):  # "max" means no limit
+    except OSError, ValueError:  # "max" means no limit
         return None
 
 

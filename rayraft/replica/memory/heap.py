@@ -4,8 +4,6 @@ Objects that survive the young generations are frozen. Reference counting still 
 until `collect_all`, which `rayraft.ray.process.garbage` schedules.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import gc

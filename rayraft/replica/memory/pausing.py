@@ -4,8 +4,6 @@ This needs no second copy of the state. The node still sends heartbeats, votes a
 term and a follower still counts toward the quorum.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Reading the whole state in the background, for snapshots, backups, digests and queries."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import suppress

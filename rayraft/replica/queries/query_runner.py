@@ -1,7 +1,5 @@
 """Running queries without stopping the node. A slow or large query is deferred and runs in the background."""
 
-from __future__ import annotations
-
 import pickletools
 import secrets
 import struct
@@ -14,7 +12,7 @@ from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from math import inf
-from typing import Any, BinaryIO, NamedTuple, TypeAlias, cast
+from typing import Any, BinaryIO, NamedTuple, cast
 
 import msgspec
 
@@ -92,7 +90,7 @@ class PreparedQuery(msgspec.Struct):
 
 
 # Builds the query for the current state, or returns the reply.
-QueryFactory: TypeAlias = Callable[[], PreparedQuery | bytes]
+type QueryFactory = Callable[[], PreparedQuery | bytes]
 
 
 class SegmentReport(msgspec.Struct, array_like=True):

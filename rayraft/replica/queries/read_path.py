@@ -1,7 +1,5 @@
 """The read path of a replica: the Raft core confirms a read, and then the object serves it (thesis §6.4)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """The reply to a deferred query, held in memory or in an anonymous file while it is read in pieces."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import tempfile

@@ -1,7 +1,5 @@
 """Containing a stall: a slow query that runs in a node's own process, which applies no entries until it ends."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A query runs on the node thread, because a handoff to another thread would cost 
 interrupted, because that would leave module state half updated. So when it is slow, the event loop moves instead.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 import weakref

@@ -1,12 +1,9 @@
 """Put woken commands into the log in the order of their turns, in whatever order their requests arrive."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
-from typing import TypeAlias
 
 import msgspec
 
@@ -29,7 +26,7 @@ from rayraft.replica.queries.waiting_lines import EXCLUSIVE_SECONDS, MethodLines
 from rayraft.util.buffers import LARGE_BYTES
 
 _NOT_READY_CALL = encode_call(REJECTED_CALL, (NOT_READY_MESSAGE,), {})
-QueuedRequest: TypeAlias = tuple[bytes, ReplyCallback]
+type QueuedRequest = tuple[bytes, ReplyCallback]
 
 
 @dataclass(slots=True, eq=False)

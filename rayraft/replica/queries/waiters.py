@@ -1,7 +1,5 @@
 """The calls that wait at the leader for their guards (`rayraft.machine.wire.wait_polls`)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The order in which the leader evaluates guards and wakes the calls that wait for them."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence

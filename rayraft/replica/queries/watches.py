@@ -1,7 +1,5 @@
 """Watches: each client holds a long poll open at the leader until there are events for it."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

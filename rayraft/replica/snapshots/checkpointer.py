@@ -1,7 +1,5 @@
 """Snapshots of a state with DiskDicts: the memory is saved as usual, and the disk as a checkpoint of hard links."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from pathlib import Path

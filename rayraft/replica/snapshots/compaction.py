@@ -1,7 +1,5 @@
 """Log compaction (§7): take periodic snapshots and delete the entries that they cover."""
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """When a snapshot is due, and which entries the log keeps afterward. These functions are pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Reversible
 from dataclasses import dataclass
 from itertools import accumulate

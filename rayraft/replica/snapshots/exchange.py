@@ -1,7 +1,5 @@
 """Snapshot exchange between nodes (§7): when the leader sends one, and how a follower handles it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from rayraft.errors import DiskFull

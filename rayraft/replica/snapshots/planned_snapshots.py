@@ -1,7 +1,5 @@
 """Snapshots that spare a replay: before a planned stop, after a change of packages, and when a small object is idle."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

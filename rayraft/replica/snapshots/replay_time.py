@@ -1,18 +1,13 @@
 """Estimate how long a restarted node would take to apply an entry again."""
 
-from __future__ import annotations
-
 import resource
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 from rayraft.raft.types import Entry
 
-Result = TypeVar("Result")
 
-
-def apply_and_time(apply: Callable[[Entry], Result], entry: Entry) -> tuple[Result, float]:
+def apply_and_time[Result](apply: Callable[[Entry], Result], entry: Entry) -> tuple[Result, float]:
     """Return ``apply(entry)`` and its replay time in seconds.
 
     On a busy machine much of the elapsed time is spent waiting for a core, so this is the thread's CPU time. If the

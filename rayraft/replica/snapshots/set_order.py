@@ -1,7 +1,5 @@
 """Find out during a snapshot whether the state holds a set, whose order the snapshot does not preserve."""
 
-from __future__ import annotations
-
 import gc
 import mmap
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Taking snapshots without blocking commits: a forked child saves the state, if memory allows."""
 
-from __future__ import annotations
-
 import io
 import threading
 import time
@@ -149,7 +147,7 @@ class ForkSnapshotter:
             check = None if trial is None else partial(load_in_child, trial, time.monotonic())
             try:
                 with_deep_stack(lambda: target.save(meta, save, check))
-            except (TrialInconclusive, EngineDetached):
+            except TrialInconclusive, EngineDetached:
                 return _NEEDS_NODE_PROCESS
             return b""
 

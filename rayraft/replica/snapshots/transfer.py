@@ -1,7 +1,5 @@
 """Sending and receiving snapshots in chunks, which may be lost, delayed or duplicated (§7)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from rayraft.errors import DamagedSnapshot

@@ -1,7 +1,5 @@
 """Flow control for one snapshot transfer: the offset, size and timing of the next chunk."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import NamedTuple
 

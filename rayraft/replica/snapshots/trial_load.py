@@ -7,15 +7,13 @@
 4. A trial stops before it exhausts the memory.
 """
 
-from __future__ import annotations
-
 import io
 import pickle
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, TypeAlias
+from typing import TYPE_CHECKING, BinaryIO
 
 from rayraft.machine.pickling.recursion import set_recursion_headroom
 from rayraft.machine.protocol import StateMachine
@@ -27,7 +25,7 @@ from rayraft.storage.snapshot.file_format import HEADER_BYTES
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
 
-TrialLoad: TypeAlias = Callable[[BinaryIO], None]  # raises unless the content of a snapshot loads
+type TrialLoad = Callable[[BinaryIO], None]  # raises unless the content of a snapshot loads
 
 # A trial in a child counts as hung after this time, plus a multiple of the time that saving took.
 MIN_TRIAL_SECONDS = 10.0

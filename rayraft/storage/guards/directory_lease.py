@@ -8,8 +8,6 @@ A host's mount type says nothing about other hosts: the local disk of a file ser
 every holder is fenced, and every successor assumes that the holder is remote unless the lease file proves otherwise.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

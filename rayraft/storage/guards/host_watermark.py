@@ -5,8 +5,6 @@ acknowledgments. The machine does. The file is mapped into memory, so an update 
 crash of the process. It is never synced, so its name must change with every boot.
 """
 
-from __future__ import annotations
-
 import contextlib
 import mmap
 from collections.abc import MutableSequence

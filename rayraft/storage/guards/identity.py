@@ -5,8 +5,6 @@ writes an unsealed identity, then every identity is sealed. A node participates 
 group is sealed, all of them had an identity, so a node with an empty directory must have lost its disk.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

@@ -4,8 +4,6 @@ A disk ID identifies a disk and all its copies. A lineage also dates it: it only
 extend an earlier record of itself has been rolled back, and two lineages that conflict belong to clones.
 """
 
-from __future__ import annotations
-
 import msgspec
 from msgspec.structs import replace
 

@@ -4,8 +4,6 @@
 overwritten every few seconds without a sync, so it may be stale or torn after a power loss.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Refuse a node directory that another user could have changed. A node unpickles its files, which runs code."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

@@ -4,8 +4,6 @@ The evidence is in the previous holder's lease, which the next holder replaces. 
 `start` on the same disks reaches the same verdict as the first. A directory that was never in doubt has no record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

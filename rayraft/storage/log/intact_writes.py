@@ -1,7 +1,5 @@
 """Read the intact writes of a log that RocksDB cannot open, without changing its files."""
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 from collections.abc import Iterable, Iterator

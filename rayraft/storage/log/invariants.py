@@ -1,7 +1,5 @@
 """Invariant checks shared by all log stores, so that simulator results also hold for the on-disk store."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from rayraft.raft.types import SnapshotMeta

@@ -3,8 +3,6 @@
 RocksDB's own lock is not enough: a torn tail is truncated before RocksDB opens. Between hosts, see `lease`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

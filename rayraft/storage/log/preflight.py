@@ -5,8 +5,6 @@ compacted entries. `salvage` may need both. A read-only check therefore comes fi
 log is opened, which tells damage from the torn tail of a power loss.
 """
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from collections.abc import Iterator

@@ -3,19 +3,15 @@
 The checksum also covers the key, so a record moved to another key is detected just like a flipped bit.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
 from rayraft.raft.types import Entry, HardState, SnapshotMeta
-
-T = TypeVar("T")
 
 LOG_FORMAT_VERSION = 1  # version of the log's entire key space; stored in the anchor
 LOG_START_KEY = b"a"

@@ -1,7 +1,5 @@
 """Open a log's RocksDB database, scan the log, and diagnose failures in either operation."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The on-disk log in RocksDB. Each `write` is one batch, and each `sync` syncs the write-ahead log once."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, MutableSequence, Sequence

@@ -1,7 +1,5 @@
 """Scrub the log: reread cold data incrementally to find damage while other nodes still have good data."""
 
-from __future__ import annotations
-
 from rayraft.storage.log.rocks_store import RocksLogStore
 
 MAX_ENTRIES_PER_READ = 512

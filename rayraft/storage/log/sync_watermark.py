@@ -10,8 +10,6 @@ exceptions:
 3. After a power loss the file may hold an older number. `torn_tail` finds other evidence of how far the log was synced.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import zlib

@@ -32,8 +32,6 @@ The MANIFEST is synced after every change, which consists of at most two records
 one record was therefore synced. RocksDB writes all other files in full and syncs them before it depends on them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import tempfile
@@ -172,7 +170,7 @@ def open_intact_prefix(database: Path) -> Iterator[Rdict]:
 def _current_manifest_path(database: Path) -> Path | None:
     try:
         name = (database / "CURRENT").read_text().strip()
-    except (FileNotFoundError, UnicodeDecodeError):
+    except FileNotFoundError, UnicodeDecodeError:
         return None  # RocksDB reports the problem or creates a new database
     path = database / name
     return path if path.is_file() else None
@@ -219,7 +217,7 @@ def _scan_hard_states(data: bytes) -> Iterator[HardStateRecord]:
         length, value = data[match.end() : match.end() + 1], data[match.end() + 1 : match.end() + 128]
         try:
             yield decode_hard_state_record(unpack(HARD_STATE, value[: length[0]]))
-        except (BadRecord, msgspec.DecodeError, IndexError):
+        except BadRecord, msgspec.DecodeError, IndexError:
             continue
 
 

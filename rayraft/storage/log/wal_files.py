@@ -4,8 +4,6 @@ Both consist of 32 KiB blocks. A record either fits in one block or is split int
 has a header (checksum, length, kind). The end of a block is zero-padded if no header fits there.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 A snapshot of a state with files on disk wraps one of these (`manifest`).
 """
 
-from __future__ import annotations
-
 import io
 import struct
 import zlib

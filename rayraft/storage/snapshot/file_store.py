@@ -1,7 +1,5 @@
 """Store snapshots as files named by index and term."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

@@ -1,7 +1,5 @@
 """Hold a snapshot while its chunks arrive, until it is verified and ready to join the node's snapshots."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from collections.abc import Callable, Iterator, Mapping

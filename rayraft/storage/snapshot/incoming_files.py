@@ -1,7 +1,5 @@
 """Receive the files of a snapshot (`manifest`) from its stream, straight into their final form."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 One file is a plain snapshot (`file_format`) of the state in memory. The others are a RocksDB checkpoint.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import struct

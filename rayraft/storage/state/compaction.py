@@ -4,8 +4,6 @@ Large values are in blob files, which a compaction does not rewrite. One live va
 snapshot adds a file. Only a rewrite of all values helps, so that runs when it costs a small multiple of what it gains.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import threading

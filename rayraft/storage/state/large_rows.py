@@ -4,8 +4,6 @@ The index is in the same database, beyond all tables. A row that it lacks is mer
 exist. Releases that do not maintain it ignore it, and `StateDatabase` discards it after one of them has written.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 LARGE_ROW_BYTES = 16 << 10  # reading less takes about as long as avoiding it

@@ -3,8 +3,6 @@
 It is a working copy: it has no write-ahead log, and each process builds its own from the snapshot with hard links.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

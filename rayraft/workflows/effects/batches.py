@@ -1,7 +1,5 @@
 """Records a workflow's batch of commands as one history entry."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from hashlib import blake2b
 from typing import Any

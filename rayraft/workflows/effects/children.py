@@ -1,7 +1,5 @@
 """Records a workflow's operations on other runs, so that a replay reuses their outcomes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from collections.abc import Callable
@@ -319,7 +317,7 @@ class ChildResult(RecordedResult):
 
         try:
             return await (outcome() if timeout is None else asyncio.wait_for(outcome(), timeout))
-        except asyncio.TimeoutError as error:
+        except TimeoutError as error:
             expired = self._timeout_error(timeout)
             expired.__context__ = error
             return Outcome(error=expired)

@@ -1,7 +1,5 @@
 """Gives a workflow's commands idempotency keys, so that a crash before their history entry does not repeat them."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from hashlib import blake2b

@@ -1,7 +1,5 @@
 """One lock or job of a run: the commands that request, check and release it."""
 
-from __future__ import annotations
-
 import sys
 import weakref
 from collections.abc import Callable, Sequence

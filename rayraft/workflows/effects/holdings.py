@@ -1,7 +1,5 @@
 """Acquires locks and jobs for a run, so that they outlive its executions and a replay never acquires them twice."""
 
-from __future__ import annotations
-
 import queue
 import weakref
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A run's messages. Cancellations and retries never lose a message that `receive` has not returned."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import suppress

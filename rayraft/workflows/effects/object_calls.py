@@ -1,7 +1,5 @@
 """Records a workflow's calls to handles and primitives, so that a replay reuses their outcomes."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import logging

@@ -1,7 +1,5 @@
 """Matches a workflow's queries to its history. They take no step position, so their number may differ on replay."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections import Counter

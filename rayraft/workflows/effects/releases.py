@@ -1,7 +1,5 @@
 """Keeps a replay from making new calls under a lock or job that the run has already released."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys

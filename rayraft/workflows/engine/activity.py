@@ -1,7 +1,5 @@
 """What one execution of a run has in progress: its branches, steps and children. None of this is stored."""
 
-from __future__ import annotations
-
 import threading
 from asyncio import _get_running_loop as running_loop
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Retries a step. The count of its attempts and the end of its backoff survive crashes and suspensions."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import traceback

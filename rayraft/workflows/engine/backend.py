@@ -1,7 +1,5 @@
 """What workflows need from their platform: a clock, workers and remote steps."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The branches of a workflow run, and the scope that says whether the current code is in a branch or in a step."""
 
-from __future__ import annotations
-
 import itertools
 import sys
 from bisect import bisect

@@ -1,7 +1,5 @@
 """Delivers a run's cancellation to its workflow function, at a position that every replay repeats."""
 
-from __future__ import annotations
-
 import asyncio
 from asyncio import _get_running_loop as running_loop
 from collections.abc import Awaitable

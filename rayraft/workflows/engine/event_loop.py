@@ -5,8 +5,6 @@ so each completion becomes a history entry. Whenever the workflow is idle, the l
 lowest sequence number.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import heapq

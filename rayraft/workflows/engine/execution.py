@@ -1,7 +1,5 @@
 """One execution of a run: claims history entries in order, and waits for new ones."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

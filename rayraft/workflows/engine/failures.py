@@ -1,7 +1,5 @@
 """Decides which entries of a failed run a retry repeats, and ensures that no completed step runs again."""
 
-from __future__ import annotations
-
 import asyncio
 import dis
 import sys

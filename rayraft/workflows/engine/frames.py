@@ -4,12 +4,8 @@ Each function registers itself where it is defined. So the names follow a rename
 frames does not import the higher modules that define them. The decorators return the function itself, and add no frame.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
-
-Function = TypeVar("Function", bound=Callable[..., Any])
+from typing import Any, Final
 
 ENTRY_POINTS: Final[set[str]] = set()  # function names; see `entry_point`
 STEP_WAITS: Final[set[tuple[str, str]]] = set()  # module and function names; see `step_wait`
@@ -17,7 +13,7 @@ STEP_WAITS: Final[set[tuple[str, str]]] = set()  # module and function names; se
 REPLAYED_WAIT_MODULES: Final[set[str]] = {"asyncio.locks", "asyncio.queues"}
 
 
-def entry_point(function: Function) -> Function:
+def entry_point[Function: Callable[..., Any]](function: Function) -> Function:
     """Mark the function that calls a workflow or a step. A walk up the stack ends at its frame.
 
     Histories store checksums of the frames inside it, so marking a different function changes their keys.
@@ -26,7 +22,7 @@ def entry_point(function: Function) -> Function:
     return function
 
 
-def step_wait(function: Function) -> Function:
+def step_wait[Function: Callable[..., Any]](function: Function) -> Function:
     """Mark the coroutine in which a task waits for a step's outcome. All waits in its module count as replayed."""
     STEP_WAITS.add((function.__module__, function.__name__))
     REPLAYED_WAIT_MODULES.add(function.__module__)

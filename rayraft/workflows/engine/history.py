@@ -1,7 +1,5 @@
 """The executing process's local view of a run's history."""
 
-from __future__ import annotations
-
 import struct
 import threading
 from collections.abc import Callable, Iterable

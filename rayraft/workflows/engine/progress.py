@@ -1,7 +1,5 @@
 """Tells the coordinator what an executing run is doing and waiting for, so that an operator can see it."""
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING, Any, Final
 

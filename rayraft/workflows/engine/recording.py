@@ -1,7 +1,5 @@
 """Commits a run's history entries, and runs the background work that produces them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
@@ -56,7 +54,7 @@ class Recorder:
         while True:
             try:
                 return (yield LazyCall(method, *args))
-            except (CommandTimeout, Overloaded, SessionExpired):
+            except CommandTimeout, Overloaded, SessionExpired:
                 continue
             except (ClientClosed, ArchiveFenced) as error:
                 raise self._run.stop_execution(raising(error)) from error

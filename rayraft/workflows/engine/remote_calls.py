@@ -1,7 +1,5 @@
 """The result of ``.remote`` on a primitive, a run, a sleep or a receive inside a workflow function."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine, Generator
 from contextlib import suppress

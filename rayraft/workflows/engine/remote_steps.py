@@ -1,7 +1,5 @@
 """Remote step calls: captured in the workflow's process and executed in another."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Sequence

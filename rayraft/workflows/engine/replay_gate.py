@@ -1,7 +1,5 @@
 """Holds back a workflow's new calls until its completed steps have been replayed."""
 
-from __future__ import annotations
-
 import threading
 import time
 from asyncio import _get_running_loop as running_loop

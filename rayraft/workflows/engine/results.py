@@ -1,7 +1,5 @@
 """Futures for steps that run concurrently with the workflow, and functions that wait for them."""
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import time
@@ -212,7 +210,7 @@ def completion_order(results: Sequence[StepResult], timeout: float | None) -> It
         positions.close()
 
 
-def _in_finish_order(results: Sequence[StepResult]) -> Generator[int | None, Any, None]:
+def _in_finish_order(results: Sequence[StepResult]) -> Generator[int | None, Any]:
     finished: list[int] = []
     wakeup = [WaitableFuture()]
 
@@ -232,7 +230,7 @@ def _in_finish_order(results: Sequence[StepResult]) -> Generator[int | None, Any
         limit, _ = yield finished[count] if is_done else None
 
 
-def _in_recorded_order(branch: Branch, results: Sequence[RecordedResult]) -> Generator[int | None, Any, None]:
+def _in_recorded_order(branch: Branch, results: Sequence[RecordedResult]) -> Generator[int | None, Any]:
     """Yield the indexes of steps in the order in which the history recorded their outcomes."""
     history, finished = branch.run.history, list[tuple[int, int]]()
     positions: dict[str, list[int]] = {}

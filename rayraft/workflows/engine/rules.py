@@ -1,7 +1,5 @@
 """The differences between versions of the workflow engine that a replay must preserve."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rayraft.machine.coordination.runs import RECORDED_CALLS

@@ -1,7 +1,5 @@
 """The per-process workflow runtime: a background event loop, and the backend."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import threading

@@ -1,7 +1,5 @@
 """Executes a run's steps inline or remotely, applies timeouts, and records the outcomes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import inspect

@@ -1,7 +1,5 @@
 """Suspends a run that only waits, so that it occupies no process."""
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING, Final, NamedTuple
 

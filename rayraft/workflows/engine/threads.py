@@ -3,8 +3,6 @@
 Python does not pass context variables on to them, so their calls would be repeated by every replay.
 """
 
-from __future__ import annotations
-
 import functools
 import sys
 import threading

@@ -1,7 +1,5 @@
 """An asyncio task that knows whether anybody has learned of its end."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Generator
 from contextvars import Context

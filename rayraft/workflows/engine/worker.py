@@ -1,7 +1,5 @@
 """Takes a run from the coordinator, executes its workflow function, and reports the outcome."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections import deque

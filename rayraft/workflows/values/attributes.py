@@ -1,7 +1,5 @@
 """Tells which objects consist of their attributes, and reads those."""
 
-from __future__ import annotations
-
 import dataclasses
 import sys
 from contextlib import suppress

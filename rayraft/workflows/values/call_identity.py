@@ -1,7 +1,5 @@
 """Identifies a workflow's calls, so that a replay recognizes each one and detects any mismatch."""
 
-from __future__ import annotations
-
 import sys
 import weakref
 from collections import Counter

@@ -4,8 +4,6 @@ A class that is pickled by value is recreated by every process that loads it, an
 therefore refer to such a class by name, and the reader uses the copy that came with the code it is executing.
 """
 
-from __future__ import annotations
-
 import importlib
 import io
 import pickle
@@ -13,7 +11,7 @@ from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
 from functools import partial, reduce
 from types import FunctionType, ModuleType
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from rayraft.formats.stored_names import pickled_under_stored_name
 from rayraft.machine.pickling import cloudpickle_private
@@ -26,7 +24,7 @@ from rayraft.machine.pickling.unpickling import (
     loads_with_unpickler,
 )
 
-ClassKey: TypeAlias = tuple[str, str, int]  # module, qualified name, and an ordinal among classes with that name
+type ClassKey = tuple[str, str, int]  # module, qualified name, and an ordinal among classes with that name
 # The ordinal of a class that is not part of the code, and must not be mistaken for one that is.
 UNREGISTERED_CLASS_ORDINAL: Final = -1
 _CLOUDPICKLE_CLASS_FACTORIES: Final = (cloudpickle_private.make_skeleton_class, cloudpickle_private.make_skeleton_enum)

@@ -1,7 +1,5 @@
 """The stored code of a run: the function, its arguments, and the sources of the modules it imports."""
 
-from __future__ import annotations
-
 import dis
 import hashlib
 import operator
@@ -12,7 +10,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from functools import cache, lru_cache, reduce
 from types import CodeType, FunctionType, ModuleType
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from rayraft.machine.code.modules import (
     MAIN_MODULE,
@@ -28,7 +26,7 @@ from rayraft.machine.pickling.arguments import PLAIN_TYPES, pickle_value
 from rayraft.machine.pickling.by_value import pickling_by_value
 from rayraft.workflows.values.classes import Classes, ClassPickler
 
-Call: TypeAlias = tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]
+type Call = tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]
 _MODULES_TRAILER: Final = b"\0modules"  # follows the pickle and the hash of its modules; pickle ignores trailing bytes
 _ARCHIVED_FLAG: Final = b"\0archived"  # directly follows the pickle of a run with durability="archive"
 _DIGEST_LENGTH: Final = 12  # hexadecimal digits

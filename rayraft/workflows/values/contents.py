@@ -1,7 +1,5 @@
 """Copy, compare and patch the content of one object, without following its references."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import io
@@ -12,13 +10,13 @@ from collections import deque
 from contextlib import suppress
 from copy import deepcopy
 from types import CellType, GeneratorType
-from typing import Any, TypeAlias
+from typing import Any
 
 from rayraft.machine.hashing.digest import digest_of
 from rayraft.workflows.values.attributes import attributes_of, has_own_attributes
 from rayraft.workflows.values.call_identity import stable_content
 
-Patch: TypeAlias = tuple[Any, str, Any]  # the object, the kind of its content, and the change
+type Patch = tuple[Any, str, Any]  # the object, the kind of its content, and the change
 # The kinds of content. Histories store these values, and the set is closed.
 ITEMS, PAIRS, MEMBERS, ATTRIBUTES, CELL, GENERATOR, OPAQUE = "items", "pairs", "set", "vars", "cell", "gen", "opaque"
 EVENT = "event"

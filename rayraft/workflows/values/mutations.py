@@ -1,7 +1,5 @@
 """Records how a step mutates its arguments, and reapplies those changes when its outcome is replayed."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -12,7 +10,7 @@ from functools import partial
 from itertools import chain, count
 from pathlib import PurePath
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 from uuid import UUID
 
 from rayraft.machine.pickling.arguments import PLAIN_TYPES
@@ -34,7 +32,7 @@ from rayraft.workflows.values.contents import (
 )
 from rayraft.workflows.values.snapshots import TreeSnapshot, containers_in
 
-InputPath: TypeAlias = tuple[Any, ...]  # the path from the step's inputs to an object
+type InputPath = tuple[Any, ...]  # the path from the step's inputs to an object
 _IMMUTABLE_TYPES: Final = (
     *(type, ModuleType, Enum, frozenset, range, complex),
     *(date, time, timedelta, tzinfo, Decimal, UUID, PurePath),

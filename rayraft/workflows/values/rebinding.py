@@ -1,7 +1,5 @@
 """Combines the stored arguments of a run with this process's version of its workflow function."""
 
-from __future__ import annotations
-
 import inspect
 import io
 import pickle

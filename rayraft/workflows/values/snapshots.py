@@ -1,7 +1,5 @@
 """Copies and compares large trees of built-in values in bulk, without a Python call for each container."""
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Iterable, Iterator
 from datetime import date, datetime, time, timedelta

@@ -4,8 +4,6 @@ It is one file because its classes must belong to ``__main__``. After each event
 and to its twin, a plain instance that never restarts. The comparisons are appended to ``results.jsonl``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import enum
@@ -368,13 +366,13 @@ class Queue:
     async def put(self, item, timeout=None):
         try:
             await asyncio.wait_for(self.queue.put(item), timeout)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             raise Full from None
 
     async def get(self, timeout=None):
         try:
             return await asyncio.wait_for(self.queue.get(), timeout)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             raise Empty from None
 
     def count(self, item):

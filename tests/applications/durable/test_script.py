@@ -3,8 +3,6 @@
 Each actor and event is a subtest, which ``-v`` lists.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

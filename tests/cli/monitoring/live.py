@@ -3,8 +3,6 @@
 The alerts wait for seconds here, not for minutes.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """`rayraft monitoring` writes rules and a page that fit the metrics, and the rules say when something is wrong."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """A real Prometheus reads the metrics of a real Ray cluster."""
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import shutil

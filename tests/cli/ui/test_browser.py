@@ -1,7 +1,5 @@
 """`rayraft ui` on a Ray cluster, in a real browser."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """What the page makes of the state that it gets, in a real browser."""
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Previews of pickles that are never loaded."""
 
-from __future__ import annotations
-
 import dataclasses
 import datetime
 import enum

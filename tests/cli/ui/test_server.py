@@ -1,7 +1,5 @@
 """The page answers this machine's own browser, and no page of another site."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import re

@@ -1,7 +1,5 @@
 """When a process, or a task in it, ends, it first waits for the commands that have no answer yet."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import weakref

@@ -1,7 +1,5 @@
 """Ctrl-C leaves a client that works, wherever it comes."""
 
-from __future__ import annotations
-
 import linecache
 import sys
 import threading

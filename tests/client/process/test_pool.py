@@ -1,7 +1,5 @@
 """Connected handles share a client, but closing one affects only its own calls."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any

@@ -1,7 +1,5 @@
 """Callers who got their answers together will call again together, so the client waits a moment for all of them."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

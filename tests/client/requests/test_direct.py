@@ -1,7 +1,5 @@
 """A lone blocking call skips the queues, with the same requests and the same guarantees."""
 
-from __future__ import annotations
-
 import pytest
 
 from rayraft.client.client import Client

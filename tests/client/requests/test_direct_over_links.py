@@ -1,7 +1,5 @@
 """A lone blocking call over a real link joins the general path whenever anything else needs to see it."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Callable, Iterator

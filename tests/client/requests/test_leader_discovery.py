@@ -1,7 +1,5 @@
 """What a client learns from the nodes about the leader and the members."""
 
-from __future__ import annotations
-
 import random
 import time
 

@@ -1,7 +1,5 @@
 """A caller who gets no answer is told why, as far as the nodes have said so, and as soon as no answer can come."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

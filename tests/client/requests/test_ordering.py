@@ -1,7 +1,5 @@
 """A query sees its caller's earlier commands and none of its later ones, and waits for no others."""
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """With network delay the client paces its requests; without it, one request is in flight."""
 
-from __future__ import annotations
-
 import socket
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A lookup that follows pending commands travels among them, and still sees exactly its caller's earlier commands."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager

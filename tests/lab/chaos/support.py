@@ -1,7 +1,5 @@
 """Helpers shared by the chaos tests: a scripted group, and reports as text."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from types import SimpleNamespace

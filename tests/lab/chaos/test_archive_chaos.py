@@ -1,7 +1,5 @@
 """`rayraft chaos --archive`: the checker, the schedule, and a short run."""
 
-from __future__ import annotations
-
 import json
 import sys
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The parts of a chaos run with ``--disk``: the bulk data, its check, the class and the options."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec import structs
 from typer.testing import CliRunner

@@ -1,7 +1,5 @@
 """A bit flips in the given part of a node's disk, also in files that a process has open."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Delay settings, the netem command, and the delay line's queue and switch. None of these tests needs root."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import socket

@@ -1,7 +1,5 @@
 """A chaos run ends on time, and reports a check that did not complete as unfinished."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from itertools import count

@@ -1,7 +1,5 @@
 """The adaptive load of a chaos run."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from itertools import count

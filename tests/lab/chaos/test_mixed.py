@@ -1,7 +1,5 @@
 """`rayraft chaos --mixed`, and the features that it combines."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The journals of clients: what remains after the death of a writer, and what counts as lost."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 

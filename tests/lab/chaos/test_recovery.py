@@ -1,7 +1,5 @@
 """The nemesis tells a node that resumes from its disk from one that is rebuilt or stays away."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

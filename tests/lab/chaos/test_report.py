@@ -1,7 +1,5 @@
 """The figures, the picture and the JSON record of a given chaos run."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The plan of a chaos run: its clients, its settings and its faults."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 import pytest

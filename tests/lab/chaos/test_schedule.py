@@ -1,7 +1,5 @@
 """The schedule of a chaos run depends on its seed alone."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from itertools import islice

@@ -1,7 +1,5 @@
 """The class of a chaos run can be upgraded to its other version and back, without losing data."""
 
-from __future__ import annotations
-
 from rayraft.lab.chaos.store import STORE_CLASS_VERSIONS, CountingStore, Store
 from rayraft.machine.code.classes import pack_class
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine

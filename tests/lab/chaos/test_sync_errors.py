@@ -1,7 +1,5 @@
 """A process whose sync has failed is let go of, whatever strace does."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

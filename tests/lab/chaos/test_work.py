@@ -1,7 +1,5 @@
 """What the journals of the workers prove."""
 
-from __future__ import annotations
-
 import pytest
 
 from rayraft.lab.chaos.records import WorkRecord

@@ -1,7 +1,5 @@
 """The foreign, rolled-back and cloned disk faults, and the checks that they were refused."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 from contextlib import nullcontext

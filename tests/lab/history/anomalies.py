@@ -1,7 +1,5 @@
 """Pairs of histories that differ in one thing: no store may show the first, but a store may show the second."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from rayraft.lab.history import Operation

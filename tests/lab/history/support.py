@@ -1,7 +1,5 @@
 """Small histories, written by hand or drawn at random, and a judge that tries every order."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import permutations, product
 from typing import Any

@@ -1,7 +1,5 @@
 """The checker is compared with trying every order. It also finds planted anomalies, and keeps to its limits."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

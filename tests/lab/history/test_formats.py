@@ -1,7 +1,5 @@
 """The three formats are read correctly, and the error for a broken line names the line."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -1,7 +1,5 @@
 """Jepsen's EDN histories are read in any layout, and `rayraft check-history` prints their verdicts in any locale."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

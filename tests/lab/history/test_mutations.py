@@ -1,7 +1,5 @@
 """Bugs that are planted in the checker and the readers. Checks that the other tests use, too, must catch each."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Histories of real systems, with verdicts from elsewhere. `RAYRAFT_HISTORIES` names their directory."""
 
-from __future__ import annotations
-
 import csv
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Registers with unique writes are decided by zones. The verdicts are those of the search and of trying every order."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Planted bugs in waiting methods, idempotency keys and streamed queries."""
 
-from __future__ import annotations
-
 from rayraft.lab.simulation import Feature
 from rayraft.machine.api.services import Services
 from rayraft.machine.guarded_calls import GuardedCalls

@@ -1,7 +1,5 @@
 """Planted bugs in the archive. Each is listed with the runs and the invariant that must detect it."""
 
-from __future__ import annotations
-
 from functools import partial
 from math import inf
 

@@ -1,7 +1,5 @@
 """Runs with an archive that reach situations which random runs rarely do."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

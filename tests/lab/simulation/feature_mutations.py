@@ -1,7 +1,5 @@
 """Planted bugs in members, witnesses, transfers, leases, reads and sessions."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from rayraft.lab.simulation import simulate

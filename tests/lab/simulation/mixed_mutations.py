@@ -1,7 +1,5 @@
 """Planted bugs in the features beyond one Raft group, each with the runs and the invariant that must detect it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec import structs

@@ -3,8 +3,6 @@
 A mutation patches as little as it can, usually one method. Either the simulator detects it, or a test in `named_tests`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, BinaryIO
 

@@ -1,7 +1,5 @@
 """The bugs that random runs seldom or never find, each with a test that always fails when the bug is planted."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """The seeds that expose one bug each, and the plants that put those bugs into the code."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Choosing simulator runs, and the register of the planted bugs that they must detect."""
 
-from __future__ import annotations
-
 import inspect
 import textwrap
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Planted bugs that need a crash, an election or a truncation during a background sync."""
 
-from __future__ import annotations
-
 from rayraft.lab.simulation import Feature
 from rayraft.raft.leader import LeaderRole
 from rayraft.raft.raft import Raft

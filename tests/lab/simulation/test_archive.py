@@ -1,7 +1,5 @@
 """The archive keeps its invariants in rare situations. `test_mutations` shows that each invariant can fail."""
 
-from __future__ import annotations
-
 import pytest
 
 from rayraft.raft.types import EntryKind

@@ -1,7 +1,5 @@
 """Running many seeds in worker processes, and the output of `rayraft simulate`."""
 
-from __future__ import annotations
-
 import logging
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The simulator calls every method that checks the invariants of a part of a replica, so none can be forgotten."""
 
-from __future__ import annotations
-
 import gc
 import importlib
 import inspect

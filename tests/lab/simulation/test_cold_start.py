@@ -1,7 +1,5 @@
 """In a cold start, probation lasts until every node that was found has answered."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """The simple functions on quorums that the invariants rely on."""
 
-from __future__ import annotations
-
 import pytest
 
 from rayraft.lab.simulation.checks.quorums import is_quorum, quorums_overlap

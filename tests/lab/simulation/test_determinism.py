@@ -1,7 +1,5 @@
 """The same seed gives exactly the same run, also in processes with different hash seeds."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

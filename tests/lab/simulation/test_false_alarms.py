@@ -1,7 +1,5 @@
 """Rare but legal states that the simulator must accept. Each test sets its state up directly."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The history of the simulated clients is checked, too. It reveals bugs even when no invariant looks for them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The disk guard of an idle group does not wake its node."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

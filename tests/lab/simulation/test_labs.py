@@ -3,8 +3,6 @@
 Elections, agreement, restarts and snapshots with chosen faults; then what they cost, with the labs' limits.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace

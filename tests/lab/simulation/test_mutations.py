@@ -1,7 +1,5 @@
 """The simulator's invariants can fail: it detects planted bugs. Named tests catch those that it rarely reaches."""
 
-from __future__ import annotations
-
 from inspect import isfunction, signature
 from typing import Any
 

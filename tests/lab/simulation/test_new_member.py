@@ -1,7 +1,5 @@
 """A member that restarts before its log lists any peer still ends its probation."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

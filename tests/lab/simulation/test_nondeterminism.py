@@ -1,7 +1,5 @@
 """Nondeterministic commands in the simulator, and planted bugs that it must find."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

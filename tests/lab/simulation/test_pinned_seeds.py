@@ -1,7 +1,5 @@
 """Every pinned seed still reaches its bug. Replace one that does not with another seed or a named test."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.lab.simulation.pinned_seeds import PINNED_SEEDS, PinnedSeed

@@ -1,7 +1,5 @@
 """Bugs of rayraft that the simulator has found, each with a test of its own."""
 
-from __future__ import annotations
-
 import msgspec
 
 from rayraft.lab.simulation.objects import Notebook

@@ -1,7 +1,5 @@
 """Rare moments that random runs seldom reach. Each has revealed a bug of rayraft."""
 
-from __future__ import annotations
-
 import pytest
 
 from rayraft.lab.simulation.effects import Crash

@@ -1,7 +1,5 @@
 """Many seeds, none of which may violate an invariant, and which together reach every fault and feature."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Rolled-back, cloned and foreign disks in the simulator, and planted bugs that it must find."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Planted bugs in fragments, the replay check and planned snapshots."""
 
-from __future__ import annotations
-
 from rayraft.lab.simulation import Feature
 from rayraft.machine.wire.fragments import Reassembly
 from rayraft.replica.faults.replay_check import ReplayCheck

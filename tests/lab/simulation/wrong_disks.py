@@ -11,8 +11,6 @@ one lets it run, and checks what is promised instead:
 - liveness: a group that has not stopped and has a majority of good disks accepts writes.
 """
 
-from __future__ import annotations
-
 import copy
 import enum
 import pickle

@@ -1,7 +1,5 @@
 """Run any function as a command, in an entry whose inputs the test chooses."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable
 from typing import Any

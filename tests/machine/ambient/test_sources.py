@@ -1,7 +1,5 @@
 """In a command, Python's clocks and random sources answer from the log entry."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
@@ -15,7 +13,7 @@ import uuid
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
-from datetime import date, datetime, timezone
+from datetime import UTC, date, datetime
 from pathlib import Path
 from random import choice, gauss
 from time import time as imported_time
@@ -65,7 +63,7 @@ CLOCKS: dict[str, tuple[Callable[[], Any], Any]] = {
     "strftime": (lambda: time.strftime("%Y"), "2001"),
     "given time": (lambda: time.strftime("%Y", time.gmtime(0)), "1970"),
     "now": (datetime.now, datetime.fromtimestamp(WALL_TIME)),
-    "aware": (lambda: datetime.now(tz=timezone.utc), datetime.fromtimestamp(WALL_TIME, timezone.utc)),
+    "aware": (lambda: datetime.now(tz=UTC), datetime.fromtimestamp(WALL_TIME, UTC)),
     "utcnow": (datetime.utcnow, datetime(2001, 9, 9, 1, 46, 40)),
     "date": (date.today, date.fromtimestamp(WALL_TIME)),
     "today": (lambda: datetime.today(), datetime.fromtimestamp(WALL_TIME)),

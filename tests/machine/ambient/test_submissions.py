@@ -1,7 +1,5 @@
 """A command cannot submit Ray work or call another group."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """`rayraft.on_process_exit` and `rayraft.renamed_from` keep their original names, but only for stored code."""
 
-from __future__ import annotations
-
 import importlib.util
 import pickle
 import sys

@@ -1,7 +1,5 @@
 """`rayraft.now`, `after` and `cancel` outside of a group, and in what decides whether a class is deterministic."""
 
-from __future__ import annotations
-
 import os
 import time
 

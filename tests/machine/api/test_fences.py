@@ -1,7 +1,5 @@
 """A fence lasts for a stated time, and forgetting it never lets a stale token write."""
 
-from __future__ import annotations
-
 import pytest
 
 from rayraft.errors import Overloaded, StaleFence

@@ -1,7 +1,5 @@
 """A guard gets the same arguments for every spelling of a call."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What commands use beside the object: it is replicated, and older data stays as it was."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

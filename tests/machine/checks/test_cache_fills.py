@@ -1,7 +1,5 @@
 """A query that only fills a cache is served, and one that writes in a similar way is refused."""
 
-from __future__ import annotations
-
 import random
 import uuid
 from collections import defaultdict

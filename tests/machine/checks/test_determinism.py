@@ -1,7 +1,5 @@
 """Two processes run the same calls. A command that depends on its process is found, and others are not accused."""
 
-from __future__ import annotations
-
 import datetime
 import os
 import random

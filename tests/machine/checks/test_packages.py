@@ -1,7 +1,5 @@
 """Reading the installed versions, and finding the packages that a class uses."""
 
-from __future__ import annotations
-
 import importlib
 import pickle
 import sys

@@ -1,7 +1,5 @@
 """A query changes the object. The change is undone, no answer shows it, and a write is refused."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from functools import cached_property
 from typing import Any

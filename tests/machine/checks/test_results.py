@@ -1,7 +1,5 @@
 """The checksum of results depends on their values and order, and on nothing else."""
 
-from __future__ import annotations
-
 import pickle
 import struct
 import tracemalloc

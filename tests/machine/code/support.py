@@ -1,7 +1,5 @@
 """Clients that run a script, and nodes that receive its classes, each as if in its own process."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

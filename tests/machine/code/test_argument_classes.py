@@ -1,7 +1,5 @@
 """A group has one definition of each script class in its arguments, and only an upgrade changes it."""
 
-from __future__ import annotations
-
 import gc
 import io
 import random

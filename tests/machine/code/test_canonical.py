@@ -1,7 +1,5 @@
 """Under earlier rules, a call with classes from a script has the same result whatever else its node has seen."""
 
-from __future__ import annotations
-
 import gc
 import io
 import random

@@ -1,7 +1,5 @@
 """Script classes are pickled and loaded once for many values, and no cache changes what a call or a result is."""
 
-from __future__ import annotations
-
 import pickle
 import sys
 from typing import Any

@@ -1,7 +1,5 @@
 """Snapshots, upgrades and rollbacks cover state in attributes of the class."""
 
-from __future__ import annotations
-
 import io
 from collections import defaultdict
 from typing import Any

@@ -1,7 +1,5 @@
 """An upgrade keeps every stored value usable, or its dry run refuses it."""
 
-from __future__ import annotations
-
 import importlib
 import io
 import sys

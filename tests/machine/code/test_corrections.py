@@ -1,7 +1,5 @@
 """A corrected class opens a snapshot that the stored class cannot unpickle."""
 
-from __future__ import annotations
-
 import io
 from typing import Any
 

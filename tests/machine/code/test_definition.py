@@ -1,7 +1,5 @@
 """Which copies of a script class a node treats as one class, in the entries of earlier rules."""
 
-from __future__ import annotations
-
 import random
 from unittest import mock
 

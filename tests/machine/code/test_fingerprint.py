@@ -1,7 +1,5 @@
 """An edit of a class changes the hash of its code. Where the class comes from does not."""
 
-from __future__ import annotations
-
 import functools
 import os
 import subprocess

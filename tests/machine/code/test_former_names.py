@@ -1,7 +1,5 @@
 """Classes that move to another module after objects of them were stored."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Several groups of an object start side by side, and each compares the class with what its nodes run."""
 
-from __future__ import annotations
-
 import ast
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Snapshots and upgrades keep the globals that commands change, and leave those of the process alone."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

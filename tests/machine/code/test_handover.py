@@ -1,7 +1,5 @@
 """An upgrade takes over large attributes without a copy, with the same result and the same refusals."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

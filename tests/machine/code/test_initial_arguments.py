@@ -1,7 +1,5 @@
 """Which constructor arguments count as changed."""
 
-from __future__ import annotations
-
 import math
 import pickle
 from argparse import Namespace

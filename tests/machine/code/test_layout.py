@@ -1,7 +1,5 @@
 """An upgrade adds new attributes or is refused, wherever the class keeps its attributes."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

@@ -3,8 +3,6 @@
 They get a value if it is obvious, or are reported.
 """
 
-from __future__ import annotations
-
 import io
 from collections import deque
 from functools import cached_property

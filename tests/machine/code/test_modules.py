@@ -1,7 +1,5 @@
 """A class runs with the source that its modules had when it was packed, whatever their files contain later."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """What lives outside the object is rolled back or refused, and never silently lost."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """A migration that was left in the class must not convert the data a second time."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

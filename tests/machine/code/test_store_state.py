@@ -1,7 +1,5 @@
 """A `KeyValue` subclass gains its own ``__getstate__``, to leave out an attribute that earlier releases dropped."""
 
-from __future__ import annotations
-
 import sqlite3
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Engines and replicas for the tests of `DiskDict`."""
 
-from __future__ import annotations
-
 import io
 import random
 from collections.abc import Mapping, Sequence

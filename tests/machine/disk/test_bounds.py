@@ -1,7 +1,5 @@
 """A command on a `DiskDict` ends, holds a bounded amount of memory, and loses no change in silence."""
 
-from __future__ import annotations
-
 import array
 import pickle
 import tracemalloc

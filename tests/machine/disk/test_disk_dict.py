@@ -1,7 +1,5 @@
 """Limits, aliases, and the places where a `DiskDict` can appear."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import pickle

@@ -1,7 +1,5 @@
 """A change through an attribute that refers to a `DiskDict` value is stored, as with a dict."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

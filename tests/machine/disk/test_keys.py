@@ -1,7 +1,5 @@
 """Encoded keys sort as the keys do, and decode to equal keys."""
 
-from __future__ import annotations
-
 import enum
 from itertools import pairwise
 from typing import Any

@@ -1,7 +1,5 @@
 """Replicas with DiskDicts run random programs, and must agree with each other and with plain dicts."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 import random

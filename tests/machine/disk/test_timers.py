@@ -1,7 +1,5 @@
 """Timers on disk behave like timers in memory, and add nothing to snapshots."""
 
-from __future__ import annotations
-
 import io
 import random
 from typing import Any

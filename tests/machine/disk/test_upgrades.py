@@ -1,7 +1,5 @@
 """Class upgrades with DiskDicts, and conversions between `KeyValue` and `DiskKeyValue`."""
 
-from __future__ import annotations
-
 import io
 import threading
 from typing import Any

@@ -1,7 +1,5 @@
 """Hashing an object's attributes between two commands is bounded, and leaves the object as it was."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

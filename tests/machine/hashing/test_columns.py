@@ -1,7 +1,5 @@
 """Hashing large containers in chunks tells apart what hashing each value does, and nothing else."""
 
-from __future__ import annotations
-
 import enum
 import pickle
 import struct
@@ -10,7 +8,7 @@ import tracemalloc
 from collections import Counter, OrderedDict, defaultdict, deque, namedtuple
 from collections.abc import Callable
 from dataclasses import dataclass, make_dataclass
-from datetime import date, datetime, timezone
+from datetime import UTC, date, datetime
 from decimal import Decimal
 from functools import cached_property
 from typing import Any
@@ -73,7 +71,7 @@ REGULAR = [
     *({1: 2}, {2: 1}, {True: 2}, {"a": 1, "b": 2}, {"b": 2, "a": 1}, [1j, 1], [1, 1j]),
     *(Record(1), Record(2), Other(1), Slotted(1), Slotted(2), Record(Other(1)), Record([Other(1)]), Point(1, 2)),
     *(Color.RED, Color.BLUE, Color, Record, len, Sealed(b"1"), Sealed(b"2"), Counter("a"), bytearray(b"1")),
-    *(date(2020, 1, 1), datetime(2020, 1, 1), datetime(2020, 1, 1, tzinfo=timezone.utc), Decimal(1), UUID(int=1)),
+    *(date(2020, 1, 1), datetime(2020, 1, 1), datetime(2020, 1, 1, tzinfo=UTC), Decimal(1), UUID(int=1)),
 ]
 IRREGULAR = [
     *(Summarized(1), Cached(1), Record(Record(1)), {1, "a"}, OrderedDict(a=1), OrderedDict(a=2), deque([1])),

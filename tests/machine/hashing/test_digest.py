@@ -1,7 +1,5 @@
 """The hash that shows whether replicas agree is equal exactly for equal states, in every process."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import pickle

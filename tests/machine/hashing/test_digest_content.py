@@ -1,7 +1,5 @@
 """Arrays, frames and models hash by content: the same after a round trip or a read, and differently after a change."""
 
-from __future__ import annotations
-
 import pickle
 import uuid
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Hashes of enum members do not depend on how Python pickles them."""
 
-from __future__ import annotations
-
 import enum
 import re
 import signal

@@ -1,7 +1,5 @@
 """Digests of values whose objects are reachable by many paths."""
 
-from __future__ import annotations
-
 import pickle
 import random
 from collections.abc import Callable

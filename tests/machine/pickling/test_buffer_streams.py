@@ -1,7 +1,5 @@
 """Large results are copied as little as possible, and their encoding is that of an ordinary pickle."""
 
-from __future__ import annotations
-
 import io
 import pickle
 import random

@@ -1,7 +1,5 @@
 """Classes that are sent by value keep their cached properties. What cannot be sent is named."""
 
-from __future__ import annotations
-
 import pickle
 import subprocess
 import sys

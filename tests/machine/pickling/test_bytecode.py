@@ -1,7 +1,5 @@
 """Stored data that real interpreters of other minor versions have written never brings their bytecode to run."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import io

@@ -1,7 +1,5 @@
 """A call that refers to no class skips the mapping of classes, and any other call does not."""
 
-from __future__ import annotations
-
 import pickle
 from typing import Any
 

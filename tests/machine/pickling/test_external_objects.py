@@ -1,7 +1,5 @@
 """Objects of another system: nodes keep them closed, and callers open them while that system lives."""
 
-from __future__ import annotations
-
 import io
 import pickle
 from types import MethodType

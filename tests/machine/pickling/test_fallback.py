@@ -1,7 +1,5 @@
 """Values that plain pickle changes or cannot load survive wherever a group stores them."""
 
-from __future__ import annotations
-
 import io
 import pickle
 import random

@@ -1,7 +1,5 @@
 """An object that goes through pickle round trips behaves like one that does not."""
 
-from __future__ import annotations
-
 import io
 import pickle
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """A seeded global generator continues from command to command, as in a plain program."""
 
-from __future__ import annotations
-
 from functools import partial
 from importlib import import_module
 

@@ -1,7 +1,5 @@
 """The iterators of `itertools` are saved in the same form in every version of Python."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 import pickle

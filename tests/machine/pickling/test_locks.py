@@ -1,7 +1,5 @@
 """Locks in the state, and the advice for objects that block."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import queue

@@ -1,7 +1,5 @@
 """A state of which pickling is known to lose something is refused, and each remedy works."""
 
-from __future__ import annotations
-
 import copy
 from collections import Counter
 from collections.abc import Callable

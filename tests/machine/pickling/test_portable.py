@@ -1,7 +1,5 @@
 """Pickles that pass between real interpreters of different minor versions."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import pickle

@@ -1,7 +1,5 @@
 """Queries that draw random numbers get fresh ones, and leave the state unchanged."""
 
-from __future__ import annotations
-
 import random
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Objects that lie deep in each other are saved, restored and compared like others."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Scripts may use the annotations and type syntax of Python 3.14, including names that never exist at run time."""
 
-from __future__ import annotations
-
 import sys
 import typing
 from typing import Any

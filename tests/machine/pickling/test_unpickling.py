@@ -1,7 +1,5 @@
 """The lifetime of unpickled values that contain a class by value."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable
 from dataclasses import make_dataclass

@@ -1,7 +1,5 @@
 """Reading large pickles in steps."""
 
-from __future__ import annotations
-
 import pickle
 
 import pytest

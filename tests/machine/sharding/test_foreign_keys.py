@@ -1,7 +1,5 @@
 """Before its first move, a shard refuses the commands for the keys of another."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

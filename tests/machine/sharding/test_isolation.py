@@ -1,7 +1,5 @@
 """A call that uses the row of another key is refused. `tests.replica.test_reverting` has the revert."""
 
-from __future__ import annotations
-
 import copy
 import heapq
 import io

@@ -1,7 +1,5 @@
 """A row that moves to another shard keeps everything that a snapshot preserves."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

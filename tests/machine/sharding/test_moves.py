@@ -1,7 +1,5 @@
 """After any reshard, finished, interrupted or failed, every row is in exactly one shard."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The index of a dict or set has every key, however the container has changed, and looks few of them up."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from random import Random
 from typing import Any

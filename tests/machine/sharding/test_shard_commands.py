@@ -1,7 +1,5 @@
 """Keys leave one group and join another. Whoever gives the orders may die, so each of them can come again."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A shard refuses a write for another shard in per-key data that `by_key` omits, but not in its own data."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """An exception keeps its type name and text when the caller cannot unpickle it."""
 
-from __future__ import annotations
-
 import pickle
 import sys
 from typing import Any

@@ -3,8 +3,6 @@
 The actors are scripted, without Ray.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace

@@ -3,8 +3,6 @@
 The state is that of a stated index, and it has everything that was acknowledged before the backup began.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable

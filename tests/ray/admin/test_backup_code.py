@@ -1,7 +1,5 @@
 """A restored backup runs the code that wrote it."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`wait_until_equal` asks for as few digests as it can, because each is a pass over the whole state."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """`scale` and the supervisor change the same group at the same time. The actors are scripted, without Ray."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """What an operator calls with a limit of time keeps it, whatever it asks the nodes on its way."""
 
-from __future__ import annotations
-
 import inspect
 import time
 from types import SimpleNamespace

@@ -3,8 +3,6 @@
 The failover in `test_members` runs the command on real nodes.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

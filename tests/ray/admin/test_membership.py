@@ -1,7 +1,5 @@
 """Members are added and removed while the group serves. No acknowledged command is lost or applied twice."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A node that Ray starts again is known to be away at once, also to a program that has just begun."""
 
-from __future__ import annotations
-
 from concurrent.futures import Future, wait
 from types import SimpleNamespace
 from typing import Any

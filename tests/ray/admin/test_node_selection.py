@@ -1,7 +1,5 @@
 """Which node leaves a group that shrinks, which is restarted next, and which leads meanwhile. Without Ray."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any, cast

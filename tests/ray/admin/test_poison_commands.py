@@ -1,7 +1,5 @@
 """The questions to a group before it goes on after a command that ends its nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """A command ends the process of every node of a real group, and the ways to go on."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 

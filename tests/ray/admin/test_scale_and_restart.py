@@ -3,8 +3,6 @@
 Nothing is lost or applied twice.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from itertools import pairwise

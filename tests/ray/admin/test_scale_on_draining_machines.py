@@ -1,7 +1,5 @@
 """`scale` and other membership changes while machines are draining or lost. The actors are scripted, without Ray."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Callable

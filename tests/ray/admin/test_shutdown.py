@@ -1,7 +1,5 @@
 """A group is shut down while others may start nodes. Ray is scripted."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """``cluster.status()`` is a dict that is shown as a table."""
 
-from __future__ import annotations
-
 import html
 import pickle
 from typing import Any

@@ -1,7 +1,5 @@
 """The snapshots before a stop, with real replicas whose clock moves only while the operator polls."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import Any, cast

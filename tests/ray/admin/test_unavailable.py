@@ -1,7 +1,5 @@
 """What the reports of a group without a leader say about its archive and its disks."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import MagicMock, Mock

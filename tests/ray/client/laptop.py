@@ -1,7 +1,5 @@
 """Programs that use Ray Client, for test_ray_client.py. Usage: laptop.py SCENARIO ARGUMENT..."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """A Ray Client server on loopback, and the checks of large and slow queries that both transports must pass."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

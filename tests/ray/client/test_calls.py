@@ -1,7 +1,5 @@
 """Calls to a real group: results, errors, batches, awaiting, other processes, sizes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

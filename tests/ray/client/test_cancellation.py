@@ -1,7 +1,5 @@
 """Only the threads that run actor methods poll Ray for `ray.cancel`."""
 
-from __future__ import annotations
-
 import _thread
 import threading
 from queue import SimpleQueue

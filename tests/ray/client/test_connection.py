@@ -1,7 +1,5 @@
 """Ray Client connections, with a fake in place of Ray's worker. See test_ray_client.py for the real one."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable, Iterator

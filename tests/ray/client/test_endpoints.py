@@ -1,7 +1,5 @@
 """The client's calls as Ray calls, and which thread waits for their answers."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial

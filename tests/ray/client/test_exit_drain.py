@@ -1,7 +1,5 @@
 """Commands sent with ``.remote()`` are carried out, however the process, task or actor that sent them ends."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import textwrap

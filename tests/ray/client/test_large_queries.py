@@ -1,7 +1,5 @@
 """Large, slow and endless queries on a real node."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

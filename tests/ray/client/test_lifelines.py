@@ -1,7 +1,5 @@
 """How a process shows that it lives."""
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 from types import SimpleNamespace
 from typing import Any

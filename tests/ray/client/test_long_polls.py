@@ -1,7 +1,5 @@
 """A long poll waits for a link, because one that is sent through Ray would keep an exiting actor alive."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Groups used through a real Ray Client server. The assertions are in laptop.py."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Queries of every consistency on real nodes, and the errors if they cannot be answered."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import signal

@@ -1,7 +1,5 @@
 """A node gets a new actor under its old name. Its peers and clients find that one."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from pathlib import Path

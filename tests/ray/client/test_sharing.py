@@ -1,7 +1,5 @@
 """All handles that were passed to a process share one client: who asks for it, and who waits. Without Ray."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """A Ray task, an actor method or a uWSGI request waits for the commands that it has sent, and for no others."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import weakref

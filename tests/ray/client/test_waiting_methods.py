@@ -1,7 +1,5 @@
 """Waiting calls outlast a failover, a class upgrade and reshards."""
 
-from __future__ import annotations
-
 import os
 import signal
 

@@ -1,7 +1,5 @@
 """With ``links=False``, Ray calls carry everything between clients and nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from queue import SimpleQueue

@@ -1,7 +1,5 @@
 """Generated clusters whose machines drain, lose power and arrive, under the supervisor's policy. Without Ray."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

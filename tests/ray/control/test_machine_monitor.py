@@ -1,7 +1,5 @@
 """The supervisor records each change of a machine once, on every node, and counts the nodes that it affects."""
 
-from __future__ import annotations
-
 import math
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The decisions of a supervisor, without Ray."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import replace

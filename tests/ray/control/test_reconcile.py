@@ -1,7 +1,5 @@
 """What a supervisor's pass makes of reports and machines. Both are scripted, without Ray."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import replace
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The supervisor keeps a group complete without a person."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

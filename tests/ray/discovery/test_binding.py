@@ -1,7 +1,5 @@
 """Handles and supervisors reach only their own group, even if another group takes its name. Ray is scripted."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable
 from concurrent.futures import Future

@@ -1,7 +1,5 @@
 """The names by which a group's actors are found. Ray's head is replaced by a list of names."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

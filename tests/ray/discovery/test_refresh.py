@@ -1,7 +1,5 @@
 """`refresh`, with Ray's actor lookups stubbed out."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Lookups of an actor that may have been replaced."""
 
-from __future__ import annotations
-
 import threading
 from types import SimpleNamespace
 

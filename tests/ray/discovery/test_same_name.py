@@ -1,7 +1,5 @@
 """Two groups with the same name: neither one's disks nor its handles affect the other."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable
 from pathlib import Path

@@ -87,7 +87,7 @@ def kill(*replicas):
     def are_replaced():
         try:
             return all(ask() != pid for ask, pid in killed.items())
-        except (RayActorError, urllib.error.HTTPError):  # the request went to the dead replica
+        except RayActorError, urllib.error.HTTPError:  # the request went to the dead replica
             return False
 
     until(are_replaced, "new replicas")

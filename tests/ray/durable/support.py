@@ -1,7 +1,5 @@
 """Durable actors without Ray: a sandbox is the store, and `FakeRay` stands in for the worker that runs the actor."""
 
-from __future__ import annotations
-
 import itertools
 import secrets
 from collections.abc import Iterator

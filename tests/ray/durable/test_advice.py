@@ -1,7 +1,5 @@
 """What a durable actor says about a state that is slow to save, or that it cannot save."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Every attribute of a durable actor is saved, transient or constant, or else the actor is refused."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """Kill a durable actor at random commits, and lose replies: nothing acknowledged is lost, and nothing is doubled."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import threading

@@ -1,7 +1,5 @@
 """A state is the same after it is split and joined, and a small change gives few new blocks."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Whatever kind of method Ray calls, a caller hears only what the store has, and a saved call does not run again."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import math

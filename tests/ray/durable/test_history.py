@@ -1,7 +1,5 @@
 """A synchronous durable actor is linearizable while its processes are killed, paused and replaced."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

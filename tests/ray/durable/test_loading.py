@@ -1,7 +1,5 @@
 """Whose state a durable actor loads, and how it deals with changed classes, rivals and mistakes."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import random

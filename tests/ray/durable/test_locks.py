@@ -1,7 +1,5 @@
 """Semaphores come back with all their permits, and the actor's code may take its lock during a save or a load."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Durable actors keep Ray's own behavior, and find their state by Ray's names."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

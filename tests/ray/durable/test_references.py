@@ -1,7 +1,5 @@
 """The values of the ObjectRefs in a durable actor's state, with a dict in place of Ray's object store."""
 
-from __future__ import annotations
-
 import pickle
 
 import pytest

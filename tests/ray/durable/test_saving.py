@@ -1,7 +1,5 @@
 """What a durable actor saves, when, and what a retry gets."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Which class the stored instances of a script's classes get when another run of the script loads them."""
 
-from __future__ import annotations
-
 import pickle
 import sys
 from types import ModuleType

@@ -1,7 +1,5 @@
 """A durable Serve deployment keeps its state when its replica is killed."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A transient attribute never goes on with an object that the stored state has replaced."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

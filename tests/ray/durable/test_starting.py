@@ -1,7 +1,5 @@
 """Which new actor gets a stored state, and what happens around its start."""
 
-from __future__ import annotations
-
 import threading
 
 import msgspec

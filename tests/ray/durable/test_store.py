@@ -1,7 +1,5 @@
 """Saves in parts, crashes at every request, and who may write."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import secrets

@@ -1,7 +1,5 @@
 """What a durable actor's state keeps through a restart, what is refused, and what a save costs."""
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import dataclasses

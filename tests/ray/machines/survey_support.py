@@ -3,8 +3,6 @@
 They are not in `support.py`, because every group that runs its `Ledger` stores that module's source and imports.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

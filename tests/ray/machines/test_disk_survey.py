@@ -1,7 +1,5 @@
 """Several directories may claim to be one node's: which node starts, and where. Without Ray."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Mapping
 from pathlib import Path

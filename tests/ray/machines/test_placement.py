@@ -1,7 +1,5 @@
 """Placement on a Ray cluster of one machine. `test_supervisor.py` has several."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The plan of which node runs on which machine, without Ray."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Collecting the exit statuses of client processes."""
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """What a machine reports about the place of a data directory. Without Ray: a process of the test holds the log."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

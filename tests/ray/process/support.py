@@ -1,7 +1,5 @@
 """Fixtures that capture a node's metrics and events, and fake its container."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from pathlib import Path

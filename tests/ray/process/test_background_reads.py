@@ -1,7 +1,5 @@
 """Every operation that reads the whole state of a node handles a failed fork or child by the same rules."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable, Iterator
 from pathlib import Path

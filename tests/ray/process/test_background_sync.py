@@ -1,7 +1,5 @@
 """The end of a background sync wakes the event loop, which would otherwise sleep until its next timer."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import closing
 from pathlib import Path

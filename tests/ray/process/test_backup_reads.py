@@ -1,7 +1,5 @@
 """A backup download keeps several reads in flight."""
 
-from __future__ import annotations
-
 import pytest
 
 from rayraft.ray.admin import backup

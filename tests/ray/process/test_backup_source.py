@@ -1,7 +1,5 @@
 """The node's part in a backup: a file that nobody fetches does not stay on its disk."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from pathlib import Path

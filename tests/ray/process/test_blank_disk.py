@@ -1,7 +1,5 @@
 """How a node starts on a blank disk, before Ray or another node uses it."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable, Iterator

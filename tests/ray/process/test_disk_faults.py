@@ -3,8 +3,6 @@
 Only a damaged disk is replaced here (`replace_after=None`). A node that comes back by itself keeps its place.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from pathlib import Path

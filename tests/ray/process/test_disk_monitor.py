@@ -1,7 +1,5 @@
 """What a running node takes for the loss of its disk, and what for a passing error of the system."""
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

@@ -3,8 +3,6 @@
 The wrong node is found, named in the status and rebuilt, and the command is named, too.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Ray's ways to end a process fail as calls on a node, and replay as they first ran."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

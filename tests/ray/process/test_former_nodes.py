@@ -1,7 +1,5 @@
 """A cold start does not wait for the machines of nodes that were replaced long ago. Without Ray."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import Mock
 

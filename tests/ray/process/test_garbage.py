@@ -1,7 +1,5 @@
 """Full garbage collections happen only when needed, and on one node at a time."""
 
-from __future__ import annotations
-
 import itertools
 import subprocess
 import sys

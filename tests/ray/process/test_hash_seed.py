@@ -1,7 +1,5 @@
 """Each node runs with its own hash seed, in every process."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

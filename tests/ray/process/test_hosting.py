@@ -1,7 +1,5 @@
 """Nodes that share an actor: their processes end and come back alone, and each can leave for good."""
 
-from __future__ import annotations
-
 import contextlib
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """A node should join but its disk never works. No other disk is touched. Without Ray."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Links on a real Ray cluster are used, and survive the end of a client."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import secrets

@@ -1,7 +1,5 @@
 """The thread of a node, with a real disk and real links, and stand-ins for what it needs of Ray."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Nodes in a container with little memory: what they still do, what they refuse, and what their events say."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A node reports its metrics through Ray: what has changed, with what Prometheus needs."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Which leader changes a node records as events."""
 
-from __future__ import annotations
-
 from collections import deque
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """A node with a hard limit of 1,024 open files survives more clients than that."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import resource

@@ -1,7 +1,5 @@
 """Without links, each waiting poll occupies one of the node's threads."""
 
-from __future__ import annotations
-
 from rayraft.machine.api.change_feed import encode
 from rayraft.machine.wire.archived_calls import ArchivedCall, envelop
 from rayraft.machine.wire.spare_polls import decode_any_poll, spare_poll, without_spare_flag

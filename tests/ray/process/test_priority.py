@@ -1,7 +1,5 @@
 """Nodes have priority over processes that only compute, as far as the system allows it."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """A node that a command occupies names that command in place of its report."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections.abc import Callable

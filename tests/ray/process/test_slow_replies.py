@@ -1,7 +1,5 @@
 """A slow process yields the right answer, a warning or an error, never a different answer. Ray is scripted."""
 
-from __future__ import annotations
-
 import math
 from concurrent.futures import Future
 from types import SimpleNamespace

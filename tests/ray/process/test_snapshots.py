@@ -1,7 +1,5 @@
 """Snapshots in real nodes: the log is cut, restarts begin from them, and a node far behind gets one in chunks."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """Nodes whose class is edited while they are down, also with data of an older release. Without Ray."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Calls that are made later (`rayraft.after`), in real processes."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """On a Ray cluster with ``RAY_USE_TLS=1``, links are used and no packet shows a value."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

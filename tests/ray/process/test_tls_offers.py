@@ -1,7 +1,5 @@
 """Offers and node threads under ``RAY_USE_TLS``, without a Ray cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import pickle
 from functools import partial

@@ -1,7 +1,5 @@
 """The transport between nodes: the limit on Ray calls, reconnecting, and deadman links."""
 
-from __future__ import annotations
-
 import time
 from queue import SimpleQueue
 from types import SimpleNamespace

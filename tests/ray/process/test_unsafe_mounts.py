@@ -1,7 +1,5 @@
 """A node refuses a directory on which its lease could not keep another machine out."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """What nodes observe about commands reaches the calling process."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

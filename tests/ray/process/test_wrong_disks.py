@@ -1,7 +1,5 @@
 """Nodes with real disks and links, but no host watermark, so that only their peers can expose an old disk."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from dataclasses import replace

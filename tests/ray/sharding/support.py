@@ -1,7 +1,5 @@
 """Helpers for tests of sharded objects: the options of `start`, clients, and backup sets."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The files of a sharded backup are written and restored only as a complete set."""
 
-from __future__ import annotations
-
 import pickle
 from pathlib import Path
 

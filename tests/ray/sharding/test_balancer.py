@@ -1,7 +1,5 @@
 """What the supervisor does for a spread object as a whole."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """A sharded object starts, serves and fails over by Ray calls where links are blocked."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

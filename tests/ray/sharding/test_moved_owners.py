@@ -1,7 +1,5 @@
 """A shard does not declare dead an owner that had no reason to contact it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from concurrent.futures import Future
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """How names and admin calls find the shards of an object in the root layout."""
 
-from __future__ import annotations
-
 import pickle
 from dataclasses import replace
 from pathlib import Path

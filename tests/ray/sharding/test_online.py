@@ -1,7 +1,5 @@
 """A group that was started without shards is sharded online, and stays one object."""
 
-from __future__ import annotations
-
 import json
 import pickle
 import subprocess

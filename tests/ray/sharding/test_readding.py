@@ -1,7 +1,5 @@
 """A shard that is removed and added again has the object's current size before it gets a key."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path

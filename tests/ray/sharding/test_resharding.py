@@ -1,7 +1,5 @@
 """An object that was started with shards survives interrupted reshards and restores."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A sharded object is started, upgraded and rebalanced as one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from copy import deepcopy
 from itertools import chain

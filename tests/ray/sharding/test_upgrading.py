@@ -1,7 +1,5 @@
 """Upgrades of a sharded object on real nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

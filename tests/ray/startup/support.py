@@ -1,7 +1,5 @@
 """A group with an archive, and fixtures that start it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

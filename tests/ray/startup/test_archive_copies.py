@@ -1,7 +1,5 @@
 """Workflows in a copy of a coordinator: they resume after a backup, and pause after an archive."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Which disks may write to an archive, on real nodes. `tests.archive.test_ownership` covers the decisions."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

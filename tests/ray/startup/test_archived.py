@@ -1,7 +1,5 @@
 """`start` and `restore` with an archive, on real nodes. The simulator covers the writer's crashes and races."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Every node's spec pins its group's cluster ID, and a cold start rejects another group's disks. Without Ray."""
 
-from __future__ import annotations
-
 import pickle
 from dataclasses import replace
 from pathlib import Path

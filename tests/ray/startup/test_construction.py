@@ -1,7 +1,5 @@
 """The constructor runs once, on one node."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """A new group is not created on storage that will be deleted."""
 
-from __future__ import annotations
-
 import tempfile
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """The facts that `start` reads from real directories, and its retries."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The class with which a node's log begins is kept as it was, whatever happens to its file."""
 
-from __future__ import annotations
-
 import io
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Fencing tokens grow across restores, although the clock of the process that starts each group is wrong."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Which Ray cluster `connect` and `start` use, and what they say of it. Ray itself is replaced."""
 
-from __future__ import annotations
-
 import logging
 import os
 import socket

@@ -1,7 +1,5 @@
 """The remedies that the errors of `start` and `restore` name work when they are followed literally."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Where `rayraft restore` finds the class of a backup. Without Ray: the test looks at what would be started."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import os

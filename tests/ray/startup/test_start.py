@@ -1,7 +1,5 @@
 """Starting, resuming, finding and ending groups, and the errors for what is refused."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import shutil

@@ -1,7 +1,5 @@
 """Helpers for tests of workflows in real processes."""
 
-from __future__ import annotations
-
 import os
 import signal
 

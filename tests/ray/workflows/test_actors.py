@@ -1,7 +1,5 @@
 """The decisions of the workflow actors, without a cluster: where they run, when they start and exit, and with what."""
 
-from __future__ import annotations
-
 import sys
 import time
 import warnings

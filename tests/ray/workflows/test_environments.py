@@ -1,7 +1,5 @@
 """Started runs keep the runtime environment of their job, and their workers exit when they are idle."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -1,7 +1,5 @@
 """Runs of functions in real processes, which are killed."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Applications whose own modules cannot be pickled. Their files are deleted before their runs execute."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A group of replicas in one process, with real RocksDB databases and real snapshot files."""
 
-from __future__ import annotations
-
 import io
 import itertools
 import os
@@ -123,7 +121,7 @@ class DiskGroup(Group):
             image = self.root / f"{node}.{next(self._lives)}"
             try:
                 return Path(shutil.copytree(self.directories[node], image, ignore=shutil.ignore_patterns("tmp*")))
-            except (shutil.Error, FileNotFoundError):  # a thread has renamed or removed a file
+            except shutil.Error, FileNotFoundError:  # a thread has renamed or removed a file
                 shutil.rmtree(image, ignore_errors=True)
 
     def stop(self, node: NodeId) -> None:

@@ -1,7 +1,5 @@
 """The archive of a state on disk uploads each file once, and keeps it for as long as any snapshot needs it."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

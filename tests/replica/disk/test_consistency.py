@@ -1,7 +1,5 @@
 """After a crash or a power loss, the rows, the attributes, the sessions and the applied index belong to one entry."""
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

@@ -1,7 +1,5 @@
 """The cost of snapshots, digests and transfers follows the change, not the size. A stall only slows applying."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A damaged file, a read error or a full disk stops one node. It never becomes a result, and never spreads."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A state on disk takes snapshots early, to keep the replay after a crash short, and they cost no leadership."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

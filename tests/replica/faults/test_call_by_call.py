@@ -3,8 +3,6 @@
 A call can be described without running its code.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

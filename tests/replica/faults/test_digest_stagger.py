@@ -1,7 +1,5 @@
 """A node does no work while it is copied for a digest. So the nodes take turns, and a majority goes on."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from itertools import pairwise

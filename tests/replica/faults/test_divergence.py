@@ -3,8 +3,6 @@
 One that differs is found, stops serving, and is rebuilt. Its wrong state does not spread.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import random
 from typing import Any

@@ -1,7 +1,5 @@
 """Digests that hash in chunks find a corrupt node, and comparisons from before them keep their meaning."""
 
-from __future__ import annotations
-
 import pytest
 
 import rayraft

@@ -1,7 +1,5 @@
 """A young or quiet group compares its states early, and then less and less often."""
 
-from __future__ import annotations
-
 import pytest
 
 from rayraft.machine.api.decorators import command

@@ -1,7 +1,5 @@
 """Digests of enums that earlier versions computed by name halt no node, and real divergence is still detected."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Bugs planted in the comparison of states. One of its tests must catch each."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

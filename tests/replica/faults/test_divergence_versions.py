@@ -1,7 +1,5 @@
 """Nodes with different packages or digest formats do not take each other for diverged, and still record snapshots."""
 
-from __future__ import annotations
-
 import io
 from itertools import product
 from typing import Any

@@ -1,7 +1,5 @@
 """An atomic command that could not be rolled back is refused, and a node whose rollback fails never serves it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

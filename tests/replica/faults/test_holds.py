@@ -1,7 +1,5 @@
 """The two phases of a repair, and what may happen between them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A node refuses a replay that differs from the first execution, or that runs with other packages."""
 
-from __future__ import annotations
-
 import ctypes
 import sys
 from types import ModuleType

@@ -1,7 +1,5 @@
 """A guard is part of its command: a replay gives it the logged clock, and notices another verdict."""
 
-from __future__ import annotations
-
 import pytest
 
 import rayraft

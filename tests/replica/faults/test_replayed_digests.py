@@ -1,7 +1,5 @@
 """A replay that differs from a logged digest is refused, unless the level accepts it or only images differ."""
 
-from __future__ import annotations
-
 import sqlite3
 from typing import Any
 

@@ -3,8 +3,6 @@
 It is named, and an operator decides how all nodes go on.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from rayraft.errors import CommandFailed

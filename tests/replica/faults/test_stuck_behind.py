@@ -1,7 +1,5 @@
 """One node is stuck on an earlier poison command than the others, and the leader's snapshot covers that command."""
 
-from __future__ import annotations
-
 from rayraft.machine.wire.requests import Status
 from rayraft.raft.repairs import Repair
 from rayraft.raft.types import AnyMessage, AppendResponse

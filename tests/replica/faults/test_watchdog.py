@@ -3,8 +3,6 @@
 If it stops entirely, the others elect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Scenarios for `test_garbage.py`. Freezing changes the whole process, so they run in their own."""
 
-from __future__ import annotations
-
 import gc
 import os
 import pickle

@@ -1,7 +1,5 @@
 """A forked copy of a node must not outlive the node, nor keep its connections open."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select
@@ -64,7 +62,7 @@ def ends(pid: int) -> bool:
         try:
             state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
             threads = len(os.listdir(f"/proc/{pid}/task"))
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             return True
         if state == "Z" and threads == 1:
             return True

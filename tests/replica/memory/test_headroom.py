@@ -1,7 +1,5 @@
 """The headroom is that of the tightest limit, as Ray's memory monitor and the kernel count it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

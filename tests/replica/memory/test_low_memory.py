@@ -1,7 +1,5 @@
 """Without headroom for a fork, a node reads its state in a thread and pauses, and keeps its part in Raft."""
 
-from __future__ import annotations
-
 import io
 import os
 import pickle

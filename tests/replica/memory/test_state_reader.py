@@ -1,7 +1,5 @@
 """`StateReader` works on the state as it was at the start, without delaying the node."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

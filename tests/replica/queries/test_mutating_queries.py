@@ -1,7 +1,5 @@
 """A query changes the object of the node that answers it. The change is undone, and the query is named."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import Any
 

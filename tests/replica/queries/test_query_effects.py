@@ -1,7 +1,5 @@
 """What a query sees of the clock and of random generators, and what its caller hears about an undone change."""
 
-from __future__ import annotations
-
 import os
 import random
 from typing import Any

@@ -1,7 +1,5 @@
 """Slow and large queries: they leave the node free, and return one consistent result."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

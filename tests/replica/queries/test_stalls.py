@@ -1,7 +1,5 @@
 """A slow query runs to its end in the process where it started, and does not take the group down."""
 
-from __future__ import annotations
-
 import ctypes
 import threading
 from collections.abc import Callable, Iterator

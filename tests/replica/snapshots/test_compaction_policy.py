@@ -1,7 +1,5 @@
 """The pure rules for when a snapshot is due and which entries the log keeps."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

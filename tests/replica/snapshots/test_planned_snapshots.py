@@ -1,7 +1,5 @@
 """A small object gets a snapshot when it goes idle. `tests.ray.admin.test_stop_snapshots` covers planned stops."""
 
-from __future__ import annotations
-
 import pytest
 
 import rayraft

@@ -1,7 +1,5 @@
 """The replay time of an entry includes waiting for the disk, but not waiting for a core."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

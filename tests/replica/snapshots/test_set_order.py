@@ -1,7 +1,5 @@
 """A lone replica iterates over its sets as its replay will, although a snapshot changes their order."""
 
-from __future__ import annotations
-
 import io
 from collections import defaultdict
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The state is saved in a child process, which must never harm its parent."""
 
-from __future__ import annotations
-
 import fcntl
 import io
 import os

@@ -1,7 +1,5 @@
 """A snapshot is sent in chunks over a network that loses, repeats, delays and reorders them."""
 
-from __future__ import annotations
-
 import random
 from functools import partial
 from typing import BinaryIO

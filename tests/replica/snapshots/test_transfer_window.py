@@ -1,7 +1,5 @@
 """Snapshot transfers over a link with delay and limited bandwidth, in virtual time."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import random

@@ -1,7 +1,5 @@
 """A snapshot that cannot be unpickled does not replace the log."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """An application that connects and uses its handle at import time, before a server forks its workers."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Run each job from standard input in a child process. The arguments name the runner and the start method."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import sys

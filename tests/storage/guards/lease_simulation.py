@@ -5,8 +5,6 @@ pause, crash or hang, before or after the call takes effect. The file server see
 the other hosts see it through NFS, with cached names, write delegations and locks that outlive a crashed host.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import heapq

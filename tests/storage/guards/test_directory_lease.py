@@ -1,7 +1,5 @@
 """The lease on a directory, between hosts that share it and see neither each other's locks nor processes."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A data directory names its node, and every other node refuses it."""
 
-from __future__ import annotations
-
 import zlib
 from pathlib import Path
 

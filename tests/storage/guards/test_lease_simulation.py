@@ -1,7 +1,5 @@
 """The lease under pauses, crashes, hung calls and caches, and the planted bugs that the simulation must catch."""
 
-from __future__ import annotations
-
 import inspect
 import textwrap
 from collections import Counter

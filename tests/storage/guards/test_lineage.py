@@ -1,7 +1,5 @@
 """Comparing lineages, and storing them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

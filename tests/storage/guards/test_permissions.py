@@ -1,7 +1,5 @@
 """A node does not load a directory that another user could have changed."""
 
-from __future__ import annotations
-
 import os
 import re
 import stat

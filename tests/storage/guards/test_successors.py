@@ -1,7 +1,5 @@
 """The time in a restored or recovered group's ID, from which its fencing tokens start."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Any

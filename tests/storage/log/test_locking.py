@@ -1,7 +1,5 @@
 """Only one store at a time reads or changes a log directory."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

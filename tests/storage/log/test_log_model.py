@@ -1,7 +1,5 @@
 """Both log stores are compared with a plain list, through every operation, crash and reopening."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

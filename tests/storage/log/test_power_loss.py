@@ -1,7 +1,5 @@
 """After a power loss a log has all that was synced, and is in a state that it once had. Damage is still found."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """A log on disk loses no acknowledged entry in a crash, and never hides damage."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import signal

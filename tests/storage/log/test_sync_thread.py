@@ -1,7 +1,5 @@
 """A background sync of the log counts only once it is finished, and nothing is written until then."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An error of the operating system is no damage: the log is whole, and its node tries again."""
 
-from __future__ import annotations
-
 import errno
 import os
 import resource

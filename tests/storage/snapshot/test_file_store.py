@@ -1,7 +1,5 @@
 """Snapshots arrive as a whole or not at all, both in files and in memory."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

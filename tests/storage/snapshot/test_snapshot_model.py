@@ -1,7 +1,5 @@
 """Both snapshot stores are compared with plain dictionaries, through every operation, crash and reopening."""
 
-from __future__ import annotations
-
 import io
 import shutil
 import tempfile

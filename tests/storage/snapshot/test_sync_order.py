@@ -1,7 +1,5 @@
 """A power loss keeps only what was synced, so a snapshot's contents are synced before a rename publishes them."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

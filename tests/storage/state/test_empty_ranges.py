@@ -1,7 +1,5 @@
 """Scans skip runs of tombstones, and still return exactly the rows that exist."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What a node's database costs: its options, the space of deleted rows, its files, and listings of keys."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import re

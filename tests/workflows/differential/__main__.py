@@ -1,7 +1,5 @@
 """``python -m tests.workflows.differential FIRST COUNT`` checks generated workflows, and prints each failure."""
 
-from __future__ import annotations
-
 import logging
 import sys
 import time
@@ -19,7 +17,7 @@ def main(first: int, count: int) -> int:
             for seed in seeds:
                 try:
                     workflows.validate(seed, modes_for(seed))
-                except (Exception, pytest.fail.Exception):
+                except Exception, pytest.fail.Exception:
                     failed.append(seed)
                     print(f"FAILED {seed}: {traceback.format_exc(-1)}", flush=True)
                     break

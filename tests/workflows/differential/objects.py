@@ -1,7 +1,5 @@
 """The replicated classes that generated workflows call, and the rival process that competes with them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import rayraft

@@ -1,7 +1,5 @@
 """rayraft's workflow API as plain Python: nothing is recorded, and nothing is replayed."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import inspect

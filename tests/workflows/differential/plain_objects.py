@@ -1,7 +1,5 @@
 """rayraft's locks, queues and handles as plain Python."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import queue

@@ -1,7 +1,5 @@
 """Generates the source of a workflow from a seed. ``@`` stands for a label that is unique to one statement."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import textwrap

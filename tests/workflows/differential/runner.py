@@ -1,7 +1,5 @@
 """Runs a generated workflow as plain Python and as a durable run under faults, and compares the two."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect
@@ -78,7 +76,7 @@ def load(source: str, *, is_plain: bool = False) -> Any:
 def outcome_of(call: Any) -> Any:
     try:
         return "returns", call()
-    except (CancelledError, asyncio.CancelledError):
+    except CancelledError, asyncio.CancelledError:
         return "cancelled", None
     except Exception as error:
         return "raises", type(error).__name__, str(error)

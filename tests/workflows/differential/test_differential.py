@@ -3,8 +3,6 @@
 ``python -m tests.workflows.differential FIRST COUNT`` checks other seeds.
 """
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable
 from typing import Any

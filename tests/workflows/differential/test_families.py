@@ -3,8 +3,6 @@
 ``python -m tests.workflows.differential.families FIRST COUNT`` checks other seeds.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The runner tells a run that is stuck from one on a slow machine, and names its seed."""
 
-from __future__ import annotations
-
 import threading
 from types import SimpleNamespace
 from typing import Any

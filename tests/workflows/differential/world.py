@@ -1,7 +1,5 @@
 """What lies outside of a generated workflow: its side effects, its messages, and the steps that are held back."""
 
-from __future__ import annotations
-
 import random
 import threading
 import time

@@ -1,7 +1,5 @@
 """How a replay matches calls to handles and primitives that differ from the recorded ones."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import CancelledError
 from typing import Any

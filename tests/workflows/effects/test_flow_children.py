@@ -1,7 +1,5 @@
 """A parent's history owns its children: cancellation, retention, retries, rewinds and suspension."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import sys

@@ -1,8 +1,6 @@
 """How the locks of a parent order the retries and cleanups of its children."""
 
 # ruff: noqa: F811
-from __future__ import annotations
-
 from concurrent.futures import CancelledError
 
 import pytest

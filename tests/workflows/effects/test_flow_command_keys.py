@@ -1,8 +1,6 @@
 """A command that was applied but not recorded is not applied again, and one that should run again does."""
 
 # ruff: noqa: F811
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Iterator

@@ -1,8 +1,6 @@
 """Locks and jobs that a workflow function acquires belong to its run."""
 
 # ruff: noqa: F811
-from __future__ import annotations
-
 import asyncio
 import queue
 from typing import Any

@@ -1,7 +1,5 @@
 """What a run leaves behind is finished or reported: messages, children and their cleanup."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A workflow's calls to handles and primitives are recorded."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from concurrent.futures import CancelledError

@@ -1,8 +1,6 @@
 """``.remote`` sends at once in a workflow function, and on a run."""
 
 # ruff: noqa: F811
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,8 +1,6 @@
 """What a retry, a crash or a cancellation does to the fences, locks and jobs of a run."""
 
 # ruff: noqa: F811
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

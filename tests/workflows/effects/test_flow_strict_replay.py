@@ -1,8 +1,6 @@
 """A replay matches its history or stops, whichever thread makes a call and whenever the run has crashed."""
 
 # ruff: noqa: F811
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor

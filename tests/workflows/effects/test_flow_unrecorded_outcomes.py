@@ -1,8 +1,6 @@
 """A workflow learns that parts keep failing, and cannot make calls that every replay would repeat."""
 
 # ruff: noqa: F811
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

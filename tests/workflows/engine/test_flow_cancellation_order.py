@@ -1,7 +1,5 @@
 """Every task cleans up, even if a replay delivers the run's cancellation to the tasks in another order."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from concurrent.futures import CancelledError

@@ -1,7 +1,5 @@
 """Edits around messages, sleeps and children."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Edited code and retried runs: no new call starts while completed steps remain unreplayed."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import threading

@@ -1,7 +1,5 @@
 """What starts inside a run: after a cancellation, during a replay, and when the history is full."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

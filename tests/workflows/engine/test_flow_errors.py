@@ -1,7 +1,5 @@
 """A replay sees the same exception as the first execution, whatever its size, or the run stops."""
 
-from __future__ import annotations
-
 import asyncio
 import builtins
 import threading

@@ -1,7 +1,5 @@
 """Workers of different versions share a coordinator, and each run keeps the replay rules that it began with."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from rayraft.client.handle import Handle

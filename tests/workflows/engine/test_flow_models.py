@@ -1,7 +1,5 @@
 """Runs against a simple model: who has them, what was done, and that somebody always goes on."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A retry resumes a run whose tasks or children were cancelled and have cleaned up."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A step's backoff and a long ``asyncio.sleep`` are durable timers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from concurrent.futures import CancelledError

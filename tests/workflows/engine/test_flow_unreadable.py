@@ -1,7 +1,5 @@
 """A retry keeps an unreadable message, and repeats a step only if its outcome is still unreadable."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Worker pools: a run stays with its runtime environment, and a pool closes only when it is idle."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The attempts of retried steps reach the coordinator before their run is released."""
 
-from __future__ import annotations
-
 import pytest
 
 import rayraft

@@ -1,7 +1,5 @@
 """When a waiting workflow may give up its worker."""
 
-from __future__ import annotations
-
 import math
 from unittest.mock import Mock
 

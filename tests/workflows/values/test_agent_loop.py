@@ -1,7 +1,5 @@
 """A workflow that passes its growing conversation to a step in each iteration."""
 
-from __future__ import annotations
-
 import pytest
 
 from rayraft import Flow, FlowStopped, step

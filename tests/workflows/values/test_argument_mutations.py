@@ -1,7 +1,5 @@
 """An edit deep inside a step's argument changes the call's hash, and is recorded as a mutation."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 from typing import Any

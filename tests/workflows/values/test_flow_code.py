@@ -1,7 +1,5 @@
 """Packing the code of a run whose modules cannot be pickled."""
 
-from __future__ import annotations
-
 import importlib
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """A run with enums in its calls resumes, whichever Python and version of rayraft have recorded it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Replay of values that the generated workflows lack: arrays, library objects, generators and receivers."""
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextvars

@@ -1,8 +1,6 @@
 """A large argument of built-in values is hashed and tracked in bulk, and replays like any other."""
 
 # ruff: noqa: F811
-from __future__ import annotations
-
 import copy
 import pickle
 import reprlib

@@ -3,8 +3,6 @@
 The first line holds the database URL, which keeps the password off the command line.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

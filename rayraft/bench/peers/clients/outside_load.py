@@ -3,8 +3,6 @@
 Its arguments are a gateway's URL, or a Ray Client address and a group's name.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import sys

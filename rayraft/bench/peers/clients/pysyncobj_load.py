@@ -6,8 +6,6 @@ file that PySyncObj never syncs, so a power failure can lose acknowledged writes
 Usage: python pysyncobj_load.py JOURNAL SELF MEMBER MEMBER MEMBER
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

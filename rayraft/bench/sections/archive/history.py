@@ -1,7 +1,5 @@
 """Synthesize a directory archive with a long history, and count the requests that restoring it takes."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Time restores from an archive, and their baseline: downloading and loading the snapshot without a group."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import tempfile

@@ -1,7 +1,5 @@
 """The cost of a continuous archive, and the time to restore from it."""
 
-from __future__ import annotations
-
 import math
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Choose the object store for the `archive` section, and clean up after it."""
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 import sys

@@ -1,7 +1,5 @@
 """The steps of the `disk` section on a local etcd cluster."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The steps of the `disk` section on a rayraft group, which grows and restarts between them."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -1,7 +1,5 @@
 """Track the memory of local server processes, including the children that they fork for snapshots. Requires Linux."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """A `DiskKeyValue` with gigabytes of data, beside etcd and an in-memory `KeyValue`."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace

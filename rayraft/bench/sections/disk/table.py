@@ -1,7 +1,5 @@
 """The table of the `disk` section. Each value is printed as it is measured, and a failed step loses only its own."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -1,7 +1,5 @@
 """The classes that the sections replicate. They have their own module, so that nodes import no benchmark code."""
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass
 from typing import Any

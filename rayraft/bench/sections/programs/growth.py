@@ -1,7 +1,5 @@
 """The `growth` section: how long a small command waits while another process adds millions of records."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The `handles` section: callers in one process that each have their own handle."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import ExitStack, closing
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The `large-calls` section: pushing and pulling an array, compared with the disk and with a plain actor."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 from collections.abc import Callable, Mapping, Sequence

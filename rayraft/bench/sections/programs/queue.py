@@ -1,7 +1,5 @@
 """The `queue` section: consumers that wait for items with ``when=``, beside `ray.util.queue.Queue`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The `slow-disk` section: latency when each sync takes longer, as on a cloud volume."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The `workers` section: blocking calls from many processes and from one, and what each put costs."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import replace

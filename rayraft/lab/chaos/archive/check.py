@@ -1,7 +1,5 @@
 """Compare a restored ledger with the replies that the destroyed cluster's writers received."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass

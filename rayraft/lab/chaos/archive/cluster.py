@@ -1,7 +1,5 @@
 """A local Ray cluster that can be destroyed at once, with all its disks."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

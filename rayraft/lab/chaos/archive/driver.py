@@ -1,7 +1,5 @@
 """The program of one disposable cluster: it starts Ray, the group and the writers, and then obeys its stdin."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

@@ -1,7 +1,5 @@
 """The files in which a cluster's processes record what they saw. They are outside the disks that are destroyed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """The replicated object of an archive chaos run."""
 
-from __future__ import annotations
-
 from rayraft.machine.api.context import new_token
 from rayraft.machine.api.decorators import command, query
 

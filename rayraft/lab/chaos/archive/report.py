@@ -1,7 +1,5 @@
 """Print and save the outcome of an archive chaos run."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict
 from pathlib import Path

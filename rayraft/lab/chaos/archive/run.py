@@ -1,7 +1,5 @@
 """Destroy and restore a cluster repeatedly, and check each restore."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import tempfile

@@ -1,7 +1,5 @@
 """The faults of an archive chaos run, and their order."""
 
-from __future__ import annotations
-
 import enum
 import random
 from collections.abc import Iterator, Sequence

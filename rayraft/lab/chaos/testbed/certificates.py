@@ -1,7 +1,5 @@
 """Certificates for benchmarks, and a certificate authority for the machines of a test bed."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Final

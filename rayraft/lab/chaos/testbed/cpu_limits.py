@@ -1,7 +1,5 @@
 """Limit a machine's CPU usage with a Linux control group (cgroup v1 or v2)."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

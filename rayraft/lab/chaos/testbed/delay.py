@@ -4,8 +4,6 @@ Each machine delays its outgoing packets by half of its own round-trip time, so 
 the mean of their values. The kernel's netem does this where it is available, and `delay_line` does it elsewhere.
 """
 
-from __future__ import annotations
-
 import math
 import subprocess
 from dataclasses import dataclass

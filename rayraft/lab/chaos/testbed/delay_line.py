@@ -7,8 +7,6 @@ the process holds it open, and the process exits with its parent, so neither can
 The process runs this file as a script, which must therefore import only the standard library.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import math

@@ -1,7 +1,5 @@
 """A disk that can lose power: a loop-mounted file system that can be shut down without flushing."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

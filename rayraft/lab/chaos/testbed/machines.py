@@ -17,8 +17,6 @@ Every wait also ends at the current `rayraft.ray.admin.deadlines.deadline`, with
 With a `Delay` on a kernel without netem, the machines are connected to a `DelayLine` instead of the bridge.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import multiprocessing
@@ -35,7 +33,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import cloudpickle
 
@@ -50,8 +48,6 @@ from rayraft.ray.admin.deadlines import deadline_expired, seconds_left
 from rayraft.ray.machines.placement import MACHINE_LABEL
 from rayraft.ray.private import ray_command
 from rayraft.util.procfs import read_stat
-
-T = TypeVar("T")
 
 HEAD: Final = 1  # the machine that runs the Ray head node
 RAY_PORT: Final = 6379
@@ -696,7 +692,7 @@ class Driver:
             if not self._connection.poll(timeout_s):
                 raise self._failure(f"timed out after {timeout_s:.0f} s in {name}")
             result, error = cloudpickle.loads(self._connection.recv_bytes())
-        except (EOFError, OSError):
+        except EOFError, OSError:
             raise self._failure(f"exited in {name}") from None
         if error is not None:
             raise error
@@ -734,7 +730,7 @@ def _has_stopped(process: Process) -> bool:
         return True
 
 
-def wait_for(probe: Callable[[], T | None], timeout_s: float, otherwise: str, every_s: float = 0.02) -> T:
+def wait_for[T](probe: Callable[[], T | None], timeout_s: float, otherwise: str, every_s: float = 0.02) -> T:
     """Return the first truthy result of ``probe``. After ``timeout_s``, raise BedError with the text ``otherwise``."""
     timeout_s = seconds_left(timeout_s)
     deadline = time.monotonic() + timeout_s

@@ -1,7 +1,5 @@
 """The remote side of `Driver`: a Ray driver that calls the functions that it receives, until its connection closes."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import sys

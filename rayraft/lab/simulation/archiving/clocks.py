@@ -1,7 +1,5 @@
 """What the leaders' wall clocks showed in true simulated time, which is what a point-in-time restore is judged by."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import inf
 

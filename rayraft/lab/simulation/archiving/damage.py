@@ -1,7 +1,5 @@
 """Faults in which the simulated store loses objects that it has acknowledged, and the account of what it lost."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Iterable
 from math import inf

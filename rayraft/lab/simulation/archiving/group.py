@@ -1,7 +1,5 @@
 """A simulated group that runs the real `ArchiveWriter` on each node."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable

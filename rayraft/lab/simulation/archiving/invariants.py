@@ -21,8 +21,6 @@
 - growing tokens: a restored group's fencing tokens are greater than all tokens of earlier groups.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The "point in time" invariant: compare a restore with what the leaders' clocks showed in true time."""
 
-from __future__ import annotations
-
 import random
 from functools import partial
 from itertools import groupby, pairwise

@@ -1,7 +1,5 @@
 """The part of `start` that lets a resumed group upload. It gathers the facts for `judge_resumed`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

@@ -5,8 +5,6 @@ destroyed, taken over, cloned, or restarted from old disks. `rayraft.lab.simulat
 invariants.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

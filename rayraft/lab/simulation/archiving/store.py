@@ -3,8 +3,6 @@
 It can also throttle its clients, and break the `Bucket` contract by losing objects that it has acknowledged.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial

@@ -43,8 +43,6 @@ Numbers in parentheses refer to the invariants in the design.
 - acknowledged writes: every write whose reply promised durability is in the final state (checked at the end of a run).
 """
 
-from __future__ import annotations
-
 import sys
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence

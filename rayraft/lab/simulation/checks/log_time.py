@@ -1,7 +1,5 @@
 """Check that log time, the timestamps that leaders write into the log, never outruns the fastest node clock."""
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING, NamedTuple
 

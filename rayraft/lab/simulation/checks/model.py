@@ -1,7 +1,5 @@
 """The reference models that replies and states are checked against."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import takewhile

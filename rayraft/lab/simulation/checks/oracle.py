@@ -4,8 +4,6 @@ A restore may lose the end of a log, and a copy of a group may run on beside it.
 counts, together with the part of each earlier launch that it has inherited.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Sequence

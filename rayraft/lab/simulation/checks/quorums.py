@@ -1,7 +1,5 @@
 """Quorum rules that decide which membership changes and disk losses a group can survive."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from functools import lru_cache
 from itertools import combinations

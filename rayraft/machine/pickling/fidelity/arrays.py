@@ -8,8 +8,6 @@
    bookkeeping, so a write to one restored frame would otherwise change another.
 """
 
-from __future__ import annotations
-
 import sys
 from pickle import PickleBuffer
 from typing import Any

@@ -1,7 +1,5 @@
 """Find the objects that a class's code can compare by identity, such as ``MISSING = object()``."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Calls that run when a pickle is loaded."""
 
-from __future__ import annotations
-
 from operator import getitem
 from typing import Any
 

@@ -7,8 +7,6 @@ looks up ``__setstate__`` through ``__getattr__``, and calls a subclass's constr
 2. It returns the whole value, or the first error is raised.
 """
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager

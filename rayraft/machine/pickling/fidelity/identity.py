@@ -4,8 +4,6 @@ Snapshots name `load_owner`, `load_owner_state`, `load_added_attributes` and `lo
 fixed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import ContextVar
 from types import MethodType

@@ -1,12 +1,10 @@
 """Collect what a pickle of the state does not preserve, and find the attributes that hold it."""
 
-from __future__ import annotations
-
 import gc
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 from types import FunctionType, ModuleType
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from rayraft.machine.pickling.state import saved_attributes, unrestored_attributes
 
@@ -24,8 +22,8 @@ class Loss(NamedTuple):
     may_be_code: bool = False  # whether a class that is pickled by value may hold it, which loses nothing
 
 
-Report: TypeAlias = Callable[[Any, Loss], None]
-LossCounts: TypeAlias = Counter[tuple[str, Loss]]  # by attribute, which is "" if it is unknown
+type Report = Callable[[Any, Loss], None]
+type LossCounts = Counter[tuple[str, Loss]]  # by attribute, which is "" if it is unknown
 
 SHARED_MEMORY = Loss(
     "an array that shares memory with a pandas object, an object array or an ndarray subclass", "Store a .copy()"

@@ -1,7 +1,5 @@
 """Choose how each object in a state is pickled."""
 
-from __future__ import annotations
-
 import gc
 import io
 from collections import OrderedDict

@@ -1,7 +1,5 @@
 """Find the NumPy arrays that share memory, by address."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ It passes the base's arguments to the subclass's constructor, and may add items 
 loses entries, and an exception formats its message twice. These reducers use only the base's methods.
 """
 
-from __future__ import annotations
-
 import copyreg
 import threading
 from collections import Counter, OrderedDict, defaultdict, deque

@@ -1,12 +1,10 @@
 """A second pass over a state, which finds all its arrays and tensors. It runs on demand, and copies no array data."""
 
-from __future__ import annotations
-
 import sys
 from bisect import bisect_right
 from collections.abc import Callable
 from itertools import pairwise
-from typing import Any, TypeAlias
+from typing import Any
 
 from rayraft.machine.pickling.fidelity.losses import SHARED_MEMORY, Report
 from rayraft.machine.pickling.fidelity.regions import (
@@ -20,7 +18,7 @@ from rayraft.machine.pickling.fidelity.regions import (
 from rayraft.machine.pickling.locks import is_lock_class
 
 # Pickles the state with a `reducer_override`, and returns a test of whether a bytearray was part of it.
-Traversal: TypeAlias = Callable[[Callable[[Any], Any]], Callable[[bytearray], bool]]
+type Traversal = Callable[[Callable[[Any], Any]], Callable[[bytearray], bool]]
 _SKIP = tuple, ()
 
 

@@ -1,7 +1,5 @@
 """Pickle PyTorch tensors with their gradients, and each storage once."""
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 from operator import getitem, methodcaller

@@ -1,7 +1,5 @@
 """The objects that attributes share with each other, and with the partitioned containers."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Collection
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Find the attributes outside `by_key` that differ from their initial values, and what the hooks say about them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import cached_property

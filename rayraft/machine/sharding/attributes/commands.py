@@ -1,7 +1,5 @@
 """The internal queries and commands that seed an empty shard, and merge the attributes of a drained one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial

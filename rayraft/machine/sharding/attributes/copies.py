@@ -1,7 +1,5 @@
 """Separate an object's unpartitioned attributes from its rows."""
 
-from __future__ import annotations
-
 import copy
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping

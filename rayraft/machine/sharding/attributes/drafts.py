@@ -1,7 +1,5 @@
 """Write the code that the refusal of a reshard proposes. The user reviews it, and no decision depends on it."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 from collections import Counter, defaultdict, deque

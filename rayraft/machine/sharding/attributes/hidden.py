@@ -1,7 +1,5 @@
 """Find the data that ``__getstate__`` saves in another form, such as a dump of a database."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 from collections.abc import Callable, Iterator

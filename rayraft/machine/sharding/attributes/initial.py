@@ -1,7 +1,5 @@
 """Reconstruct the attributes of a shard that has been through every upgrade, but has never run a command."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Check what a move would leave behind or split: before a reshard, and again once each move's rows are frozen."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Iterator, Mapping, Set
 from contextlib import contextmanager
@@ -61,7 +59,7 @@ class ShardInspector:
 def naming_errors(instance: Instance, action: str) -> Iterator[None]:
     try:
         yield
-    except (BadCall, BadConfiguration, ClassNotLoadable):
+    except BadCall, BadConfiguration, ClassNotLoadable:
         raise
     except Exception as error:
         raise BadCall(

@@ -1,7 +1,5 @@
 """Look inside a state or an attribute without pickling it."""
 
-from __future__ import annotations
-
 import copyreg
 import gc
 import sys

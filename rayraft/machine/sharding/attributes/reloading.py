@@ -1,7 +1,5 @@
 """Reload an object when its rows move, so that it rebuilds its indexes and caches."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection, Mapping
 from types import FrameType, FunctionType, ModuleType

@@ -3,8 +3,6 @@
 Every shard runs the constructor, and every migration, so each gets all the rows that those create.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sized
 from contextlib import suppress
 from functools import cache, partial

@@ -13,8 +13,6 @@ A refused command may already have changed anything. Unless it is atomic, it rai
 rebuilds its state from the log without it.
 """
 
-from __future__ import annotations
-
 import reprlib
 from collections.abc import Callable, Iterator
 from contextlib import suppress

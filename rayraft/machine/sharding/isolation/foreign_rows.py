@@ -4,8 +4,6 @@ Such a row is in the shard that owns it, so a change that goes unnoticed still e
 therefore limited, to keep reading a large row cheap.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from array import array
@@ -16,7 +14,7 @@ from functools import cache
 from itertools import chain
 from operator import is_
 from types import ModuleType
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.code.layout import attributes_of
@@ -29,7 +27,7 @@ _CONTAINERS: Final = dict, list, tuple, deque, set
 # The objects of these packages, such as loggers, threads and handles, are not data, and other threads may use them.
 _INFRASTRUCTURE: Final = sys.stdlib_module_names - {"collections", "types", "queue"} | {"ray", "rayraft"}
 
-Row: TypeAlias = tuple[str, Any]  # an attribute and a key
+type Row = tuple[str, Any]  # an attribute and a key
 
 
 def is_same(old: Any, new: Any) -> bool:

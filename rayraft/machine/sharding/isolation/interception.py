@@ -5,8 +5,6 @@ permanent subclass would change how the state is pickled and hashed. Here the co
 calls it is exactly what the user has made.
 """
 
-from __future__ import annotations
-
 import ctypes
 import types
 from collections import Counter, OrderedDict

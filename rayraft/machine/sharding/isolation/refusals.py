@@ -1,15 +1,13 @@
 """The commands that were refused halfway, so that a replay of the log can refuse them before they start."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from rayraft.errors import BadCall
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.pickling.state import RollbackFailed
 
-Position: TypeAlias = tuple[int, int]  # a log index, and a number among the checked commands of that entry
+type Position = tuple[int, int]  # a log index, and a number among the checked commands of that entry
 
 
 class Refusal(NamedTuple):

@@ -4,8 +4,6 @@ A container outside `by_key` may also be a shard's cache, or its part of a total
 routing. So it counts as per-key data only once a command has indexed it with the very object that routed the command.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Each is idempotent and reports the shard's phase, so any number of operators can drive one move, and resume it.
 """
 
-from __future__ import annotations
-
 import logging
 import reprlib
 from collections.abc import Callable, Collection, Iterator, Mapping, Set
@@ -466,7 +464,7 @@ class Mover:
     def _naming_errors(self) -> Iterator[None]:
         try:
             yield
-        except (BadCall, ClassNotLoadable):
+        except BadCall, ClassNotLoadable:
             raise
         except Exception as error:
             raise BadCall(

@@ -1,7 +1,5 @@
 """Pickle rows for another shard, and check that both shards define their classes alike."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable, Iterable, Mapping
 from enum import Enum

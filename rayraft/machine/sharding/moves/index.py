@@ -1,7 +1,5 @@
 """An object's rows by hash slot. Each node builds the index for itself, incrementally, while the shard serves."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator

@@ -4,8 +4,6 @@ Records on disk move as they are stored, so a value need not unpickle. Rows in m
 preserves their order and the references between them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 

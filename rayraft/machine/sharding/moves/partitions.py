@@ -1,7 +1,5 @@
 """The parts of an object that move with their keys: its `by_key` attributes, or the data of a `KeyValue`."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Follow the references between objects in memory, and tell which of those objects can change."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import sys

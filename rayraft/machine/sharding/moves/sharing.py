@@ -3,15 +3,13 @@
 Rows on disk are independent copies, so only those in memory count. Time and memory are linear in the state.
 """
 
-from __future__ import annotations
-
 import reprlib
 import sys
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Container, Iterable, Mapping, Set
 from itertools import compress, islice
 from operator import ne
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from rayraft.machine.disk.disk_dict import DiskDict
 from rayraft.machine.sharding.moves.partitions import containers_of, slot_for_row
@@ -19,8 +17,8 @@ from rayraft.machine.sharding.moves.references import Walker, is_array
 
 ROWS_PER_SEARCH: Final = 20_000  # blocks a shard about as long as a move does
 _STAYING: Final = -2  # in place of a slot: the attributes, and the rows that do not move
-Keys: TypeAlias = Mapping[str, Collection[Any]]  # by attribute
-Row: TypeAlias = tuple[str, Any]  # an attribute and a key
+type Keys = Mapping[str, Collection[Any]]  # by attribute
+type Row = tuple[str, Any]  # an attribute and a key
 
 
 def rows_in_memory(obj: Any) -> dict[str, Any]:

@@ -8,8 +8,6 @@
 The source decides. Until it does, it keeps every row, and neither shard serves the slots.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 from zlib import crc32

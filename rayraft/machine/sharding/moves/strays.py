@@ -5,8 +5,6 @@ of its own key, where the command could not reach it. A shard refuses such a wri
 replays an old entry. It then records the first one, which makes `reshard` refuse.
 """
 
-from __future__ import annotations
-
 import reprlib
 from collections.abc import Callable, Mapping
 from contextlib import suppress

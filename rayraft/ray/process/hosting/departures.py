@@ -3,8 +3,6 @@
 Records are keyed by actor ID, which survives a restart of the host and, unlike its name, is never reused.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from rayraft.raft.types import NodeId

@@ -1,7 +1,5 @@
 """The process of a hosted node. It runs without Ray and reaches Ray through its host."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

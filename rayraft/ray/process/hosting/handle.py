@@ -1,7 +1,5 @@
 """The handle of a hosted node, which behaves like an actor handle."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from ray.actor import ActorHandle

@@ -1,7 +1,5 @@
 """The host actor, which runs a sharded object's nodes on one machine, each in its own process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Bidirectional RPC over a pipe between two local processes."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import threading

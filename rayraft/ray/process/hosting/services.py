@@ -1,7 +1,5 @@
 """The Ray services that a host provides to its nodes: actor lookups, calls to peers, and metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Checks many cases: ``python -m tests.workflows.differential.families FIRST COUNT``."""
 
-from __future__ import annotations
-
 import argparse
 import logging
 import sys

@@ -1,7 +1,5 @@
 """One case: a generated family, one scenario, and crashes, restarts, retention and polling at random points."""
 
-from __future__ import annotations
-
 import random
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """A sandbox whose workers can be frozen at any point, so that an operator can act exactly there."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections import deque

@@ -1,7 +1,5 @@
 """Checks each side effect as it happens, against what the coordinator has committed and what the operator has done."""
 
-from __future__ import annotations
-
 import re
 import threading
 from collections import Counter

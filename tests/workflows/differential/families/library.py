@@ -1,7 +1,5 @@
 """The user's module of the generated families. It is loaded once with rayraft, and once with a plain stand-in."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any

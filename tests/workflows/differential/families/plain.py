@@ -1,7 +1,5 @@
 """The workflow API as sequential Python: a child is a function call, and no wait takes time."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Each result feeds into ``x``, the argument of all later steps and children, so a stale or missing result changes them.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 import textwrap

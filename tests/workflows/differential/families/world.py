@@ -1,7 +1,5 @@
 """The one object through which generated workflows reach the current case, wherever they are pickled to."""
 
-from __future__ import annotations
-
 import zlib
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Actors with large states. They have their own module, so that their processes import no benchmark code."""
 
-from __future__ import annotations
-
 import os
 import random
 from typing import Any, Final

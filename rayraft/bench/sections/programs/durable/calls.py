@@ -1,7 +1,5 @@
 """Create durable actors for the benchmark, and time calls of any actor."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import ray

@@ -1,7 +1,5 @@
 """Durable actors with large states: saving blocks, saving in the background, and one very large save."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import ExitStack
 from dataclasses import replace

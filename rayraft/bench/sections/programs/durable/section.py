@@ -1,7 +1,5 @@
 """Join the measurements of durable actors into one table."""
 
-from __future__ import annotations
-
 import importlib.util
 
 from rayraft.bench.plan import Plan

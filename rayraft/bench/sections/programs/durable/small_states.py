@@ -1,7 +1,5 @@
 """Calls of a durable actor with a state of small records, beside a plain actor and `as_actor`."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import Any, Final
