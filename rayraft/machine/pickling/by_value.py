@@ -1,8 +1,7 @@
 """Pickle classes from a script or notebook by value.
 
-Importing this module registers two `functools` types with cloudpickle (but not pickle): `cached_property`, which holds
-a lock before Python 3.12, and `lru_cache` wrappers, which are otherwise pickled by name. It also installs `type_hints`
-and `iterators`.
+Importing this module registers `lru_cache` wrappers, which are otherwise pickled by name, with cloudpickle (but not
+pickle). It also installs `type_hints` and `iterators`.
 """
 
 import io
@@ -10,7 +9,7 @@ import sys
 import uuid
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from functools import cached_property, lru_cache
+from functools import lru_cache
 from operator import getitem
 from typing import Any
 
@@ -22,11 +21,6 @@ from rayraft.machine.pickling.stored_source import SourcePickler
 from rayraft.machine.pickling.type_hints import register_type_hints
 from rayraft.machine.user_class import without_ray_remote
 from rayraft.util.locks import new_rlock
-
-
-def _reduce_cached_property(member: cached_property[Any]) -> tuple[Any, ...]:
-    attributes = {name: value for name, value in vars(member).items() if name != "lock"}
-    return cached_property, (member.func,), attributes
 
 
 def make_cached(function: Callable[..., Any], maxsize: int | None, typed: bool) -> Any:
@@ -42,8 +36,6 @@ def _reduce_lru_cache(cached: Any) -> str | tuple[Any, ...]:
 
 
 FUNCTOOLS_REDUCERS: dict[type, Any] = {type(lru_cache(_reduce_lru_cache)): _reduce_lru_cache}
-if sys.version_info < (3, 12):
-    FUNCTOOLS_REDUCERS[cached_property] = _reduce_cached_property
 cloudpickle.Pickler.dispatch_table.update(FUNCTOOLS_REDUCERS)
 register_type_hints()
 restore_itertools_pickling()

@@ -7,7 +7,6 @@ the types themselves, so every pickler, unpickler and digest gets the same resul
 import ctypes
 import itertools
 import operator
-import sys
 from collections import deque
 from typing import Any, NoReturn
 
@@ -108,9 +107,9 @@ def _refuse_state(iterator: Any, state: Any) -> NoReturn:
 
 
 def restore_itertools_pickling() -> None:
-    """Do nothing if Python pickles them itself, or has other layouts."""
+    """Do nothing if this version of Python has other layouts."""
     sizes = {kind: object.__basicsize__ + len(layout) * _WORD_BYTES for kind, layout in _LAYOUTS.items()}
-    if sys.version_info < (3, 14) or any(kind.__basicsize__ != size for kind, size in sizes.items()):
+    if any(kind.__basicsize__ != size for kind, size in sizes.items()):
         return
     add_method(itertools.count, "__reduce__", _reduce_count)
     add_method(itertools.repeat, "__reduce__", _reduce_repeat)

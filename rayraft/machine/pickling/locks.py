@@ -49,7 +49,7 @@ def is_lock_class(cls: type) -> bool:
 
 
 def is_held(lock: Any) -> bool:
-    return bool(lock.locked()) if hasattr(lock, "locked") else repr(lock).startswith("<locked")  # RLock before 3.14
+    return bool(lock.locked())
 
 
 def reduce_lock(obj: Any) -> tuple[Any, ...] | None:

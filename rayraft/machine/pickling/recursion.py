@@ -33,11 +33,7 @@ from rayraft.util.portability import IS_WINDOWS
 RECURSION_HEADROOM = 1000  # frames that a command may add to the current stack; Python's default limit
 # Thread stack sizes to try, in bytes. Only used pages take memory. Windows rejects 256 MiB or more.
 STACK_SIZES = (1 << 26,) if IS_WINDOWS else (1 << 30, 1 << 28, 1 << 26)
-STACK_BYTES_PER_CALL = 2048  # maximum stack bytes per call
-# Since Python 3.12, calls between Python functions use no C stack, but the C pickler stops at a nesting depth of about
-# 1,000 to 10,000 regardless of the stack size.
-PYTHON_FRAMES_USE_HEAP = sys.version_info >= (3, 12)
-MAX_RECURSION_DEPTH = 50_000_000  # the limit when frames use no C stack; memory runs out first
+MAX_RECURSION_DEPTH = 50_000_000  # calls between Python functions use no C stack, so memory runs out first
 PICKLE_PROTOCOL = cloudpickle.DEFAULT_PROTOCOL
 _MAX_MEMO_REFERENCE_BYTES = 17  # a whole pickle that only refers to an earlier object; any bytearray takes more
 _BUILTIN_DATA_TYPES = {bool, bytes, dict, float, int, list, set, str, tuple, type(None)}
@@ -69,10 +65,9 @@ def with_deep_stack[Result](work: Callable[[], Result]) -> Result:
             raise
     with _deep_stack_lock():  # the recursion limit and the stack size are settings of the whole process
         limit = sys.getrecursionlimit()
+        sys.setrecursionlimit(MAX_RECURSION_DEPTH)
         try:
             for size in STACK_SIZES:  # largest first; the first one whose thread starts runs the work
-                deep_limit = MAX_RECURSION_DEPTH if PYTHON_FRAMES_USE_HEAP else size // STACK_BYTES_PER_CALL
-                sys.setrecursionlimit(deep_limit)
                 executor = ThreadPoolExecutor(
                     max_workers=1, thread_name_prefix="rayraft-deep", initializer=_mark_deep_stack
                 )
@@ -197,7 +192,7 @@ def _new_pickler(stream: Any, reduce: Reduce) -> Any:
     pickler: Any
     if substitute is not None:
         pickler = _SubstitutingPickler(stream, reduce, substitute)
-    elif compact or (PYTHON_FRAMES_USE_HEAP and has_deep_stack()):
+    elif compact or has_deep_stack():
         pickler = _DeepPickler(stream, reduce)
     else:
         pickler = cloudpickle.Pickler(stream, PICKLE_PROTOCOL)
@@ -335,7 +330,7 @@ def set_recursion_headroom() -> None:
     """Set the recursion limit to `RECURSION_HEADROOM` frames beyond the caller's current depth.
 
     Python has one limit per process and counts from the bottom of each thread's stack. One node could therefore raise
-    RecursionError where another succeeds, and their states would diverge. Since Python 3.12, recursion purely in C has
+    RecursionError where another succeeds, and their states would diverge. Recursion purely in C has
     a separate limit that cannot be changed.
     """
     # Python refuses a limit below the current depth, with "... at the recursion depth 12: the limit is too low".

@@ -131,8 +131,7 @@ def state_attributes(state: Any) -> dict[str, Any] | None:
 
 
 def has_custom_state(cls: type) -> bool:
-    given = getattr(object, "__getstate__", None)  # every class inherits it since Python 3.11
-    return hasattr(cls, "__setstate__") or getattr(cls, "__getstate__", None) is not given
+    return hasattr(cls, "__setstate__") or cls.__getstate__ is not object.__getstate__
 
 
 # --- cached properties ------------------------------------------------------------------------------------------------

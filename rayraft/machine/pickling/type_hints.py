@@ -1,14 +1,14 @@
-"""Pickle the annotations of a script's classes and functions in the versions of Python that evaluate them lazily.
+"""Pickle the annotations of a script's classes and functions, which Python evaluates lazily.
 
-On Python 3.14, cloudpickle fails on a function whose annotations use an undefined name, drops those of a class unless
+By itself, cloudpickle fails on a function whose annotations use an undefined name, drops those of a class unless
 something has read them, and pickles a forward reference with all the globals of its module. It also pickles a ``type``
 alias or a parameter such as ``**P`` by name, which a node cannot look up. Stored pickles name `make_alias` and
 `set_alias_value`.
 """
 
 import ctypes
-import sys
 import typing
+from annotationlib import Format, call_evaluate_function
 from collections.abc import Callable
 from functools import partial
 from types import FunctionType
@@ -59,11 +59,7 @@ def _alias_value(alias: Any) -> Any:
     try:
         return alias.__value__
     except NameError:
-        if sys.version_info >= (3, 14):
-            from annotationlib import Format, call_evaluate_function
-
-            return call_evaluate_function(alias.evaluate_value, Format.STRING)
-        return Any
+        return call_evaluate_function(alias.evaluate_value, Format.STRING)
 
 
 def _type_variable_parts(original: Callable[[Any], Any], variable: Any) -> Any:
@@ -91,16 +87,12 @@ def _reduce_alias(alias: Any) -> str | tuple[Any, ...]:
 
 def make_alias(module: str, name: str, parameters: tuple[Any, ...]) -> Any:
     """Create an alias without its value, which may refer to the alias. It takes its module from the calling code."""
-    if sys.version_info < (3, 12):  # it reads a later version's value without its code
-        return Any
     make = partial(typing.TypeAliasType, name, object(), type_params=parameters)
     return eval("make()", {"__name__": module, "make": make})
 
 
 def set_alias_value(alias: Any, state: tuple[Any]) -> None:
     """Replace the placeholder from `make_alias`. Python has no API for this."""
-    if alias is Any:
-        return
     addresses = range(id(alias), id(alias) + type(alias).__basicsize__, ctypes.sizeof(ctypes.c_void_p))
     [address] = (each for each in addresses if ctypes.c_void_p.from_address(each).value == id(alias.__value__))
     replace_reference(address, state[0])
@@ -109,13 +101,11 @@ def set_alias_value(alias: Any, state: tuple[Any]) -> None:
 def register_type_hints() -> None:
     """Extend cloudpickle, but not pickle."""
     reducers = cloudpickle.Pickler.dispatch_table
-    if sys.version_info >= (3, 12):
-        reducers[typing.TypeAliasType] = _reduce_alias
-        reducers[typing.ParamSpec] = reducers[typing.TypeVarTuple] = _reduce_parameter
-        reducers[typing.ParamSpecArgs] = lambda args: (getattr, (args.__origin__, "args"))
-        reducers[typing.ParamSpecKwargs] = lambda kwargs: (getattr, (kwargs.__origin__, "kwargs"))
-        cloudpickle_private.wrap_helper("_decompose_typevar", _type_variable_parts)
-    if sys.version_info >= (3, 14):
-        reducers[typing.ForwardRef] = _reduce_forward_reference
-        cloudpickle_private.wrap_helper("_function_getstate", _function_state)
-        cloudpickle_private.wrap_helper("_class_getstate", _class_state)
+    reducers[typing.TypeAliasType] = _reduce_alias
+    reducers[typing.ParamSpec] = reducers[typing.TypeVarTuple] = _reduce_parameter
+    reducers[typing.ParamSpecArgs] = lambda args: (getattr, (args.__origin__, "args"))
+    reducers[typing.ParamSpecKwargs] = lambda kwargs: (getattr, (kwargs.__origin__, "kwargs"))
+    cloudpickle_private.wrap_helper("_decompose_typevar", _type_variable_parts)
+    reducers[typing.ForwardRef] = _reduce_forward_reference
+    cloudpickle_private.wrap_helper("_function_getstate", _function_state)
+    cloudpickle_private.wrap_helper("_class_getstate", _class_state)
