@@ -78,15 +78,9 @@ from rayraft.workflows.foreign_jobs import forward_jobs
 from rayraft.workflows.outcomes import Outcome, check_size, remove_files, spilled_files, with_remote_traceback
 from rayraft.workflows.paused_runs import resume_paused
 from rayraft.workflows.run_calls import RunCalls
-from rayraft.workflows.values.call_identity import NO_RECEIVER, WITH_ENUM_NAMES, Receiver, call_hash, stable_content
+from rayraft.workflows.values.call_identity import NO_RECEIVER, OLDER_FORMS, Receiver, call_hash, stable_content
 from rayraft.workflows.values.classes import Classes
-from rayraft.workflows.values.code import (
-    Call,
-    PackedCode,
-    flag_as_archived,
-    pack_code,
-    pack_code_as_source,
-)
+from rayraft.workflows.values.code import Call, PackedCode, flag_as_archived, pack_code
 from rayraft.workflows.waits import seconds_until
 
 log = logging.getLogger("rayraft")
@@ -422,8 +416,7 @@ class Flow(Primitive):
         with suppress(RayraftError):  # `_start` checks again, where a workflow outlasts an outage
             other = other_python_of(self._coordinator) if required or parent is None else None
         try:
-            pack = pack_code if other is None else pack_code_as_source
-            code = pack(self._function, parent.classes if parent is not None else None)
+            code = pack_code(self._function, parent.classes if parent is not None else None)
             check_size(
                 self._coordinator,
                 f"{name}, including its arguments and dependencies,",
@@ -482,11 +475,11 @@ class Flow(Primitive):
                 return response
 
     def _older_hashes(self, signature: bytes) -> Iterator[bytes]:
-        """Yield the other forms of ``signature``. Earlier versions hashed arrays, frames and enums as they pickle."""
+        """Yield the other forms of ``signature``. Earlier versions hashed arrays, enums and paths as they pickle."""
         if self._function is not None and hash_run_arguments(self._function) == signature:
             arguments = _run_arguments(self._function)
-            with_names = [call_hash("", *arguments, convert=convert).hash for convert in WITH_ENUM_NAMES]
-            yield from sorted({call_hash("", *arguments).hash, *with_names} - {signature})
+            older = [call_hash("", *arguments, convert=convert).hash for convert in OLDER_FORMS]
+            yield from sorted({call_hash("", *arguments).hash, *older} - {signature})
 
     def _may_replace_code(self, signature: bytes, *, keep: bool) -> WaitGenerator[bool]:
         """Return whether a run stored without an argument hash may get this code, by comparing its arguments."""

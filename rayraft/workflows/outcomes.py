@@ -1,7 +1,6 @@
 """Serializes the results and exceptions of steps for storage in a group. Large results spill to files."""
 
 import asyncio
-import builtins
 import concurrent
 import contextlib
 import hashlib
@@ -29,8 +28,6 @@ DEFAULT_MAX_PAYLOAD_BYTES = 16 << 20  # less than for other calls, because a his
 COMMAND_OVERHEAD_BYTES: Final = 4096  # bytes that a command needs in addition to the step's result
 SPILL_THRESHOLD_BYTES: Final = 100 << 10  # results of at least this size go to a file if the step has a spill_dir
 LOST_TYPE_ATTRIBUTE: Final = "rayraft_lost_type"  # set on the substitute for an error that cannot be recreated
-# Python 3.11+.
-_EXCEPTION_GROUPS: Final[tuple[Any, ...]] = tuple(filter(None, [getattr(builtins, "BaseExceptionGroup", None)]))
 _SPILL_PREFIX: Final = b"F"  # no pickle starts with this byte; the file's SHA-256 and path or URL follow
 _SPILL_PATH_OFFSET: Final = len(_SPILL_PREFIX) + hashlib.sha256().digest_size
 _LIBRARY_DIRS: Final = Path(__file__).parents[1], *asyncio.__path__, *concurrent.__path__
@@ -212,7 +209,7 @@ def _pack_chain(error: BaseException, dumps: Serializer, outer: BaseException | 
 
     nodes, lost = [], ""
     for each in errors:  # the list grows during iteration
-        members = [link(member) for member in each.exceptions] if isinstance(each, _EXCEPTION_GROUPS) else None
+        members = [link(member) for member in each.exceptions] if isinstance(each, BaseExceptionGroup) else None
         with without_fallback():  # a client on another version of Python has none
             data = _pack_single_error(each, dumps)
         if data is None:
@@ -236,15 +233,15 @@ def _pack_single_error(error: BaseException, dumps: Serializer, enclosing: tuple
 
     def in_parts() -> bytes:
         attributes = {name: part(value) for name, value in vars(error).items()}
-        if isinstance(error, _EXCEPTION_GROUPS):
+        if isinstance(error, BaseExceptionGroup):
             return dumps((type(error), error.message, attributes))
         slots = {name: part(value) for name, value in exception_fields(error).items()}
         return dumps(_PicklesAsCall(rebuild_error, type(error), tuple(map(part, error.args)), attributes, slots))
 
-    for pack_it in (in_parts,) if isinstance(error, _EXCEPTION_GROUPS) else (partial(dumps, error), in_parts):
+    for pack_it in (in_parts,) if isinstance(error, BaseExceptionGroup) else (partial(dumps, error), in_parts):
         with contextlib.suppress(Exception):
             data = pack_it()
-            if isinstance(error, _EXCEPTION_GROUPS):
+            if isinstance(error, BaseExceptionGroup):
                 return data
             if isinstance(copy := unpack(data), BaseException) and type(copy).__name__ == type(error).__name__:
                 usable = data
@@ -275,7 +272,7 @@ def _picklable_part(dumps: Serializer, enclosing: tuple[int, ...], value: Any) -
     """Return what to pickle for an argument or attribute of an error, or None if it cannot be pickled."""
     if type(value) in PLAIN_TYPES:
         return value
-    if isinstance(value, BaseException) and not isinstance(value, _EXCEPTION_GROUPS) and id(value) not in enclosing:
+    if isinstance(value, BaseException) and not isinstance(value, BaseExceptionGroup) and id(value) not in enclosing:
         data = _pack_single_error(value, dumps, enclosing)
         return data and _PicklesAsCall(rebuild_chain, [(data, None, None, None, False)])
     with contextlib.suppress(Exception):
@@ -307,7 +304,7 @@ def rebuild_chain(nodes: list[tuple[bytes, list[int] | None, int | None, int | N
         if members is None or isinstance(loaded, BaseException):
             return loaded
         cls, message, attributes = loaded
-        group = _EXCEPTION_GROUPS[0].__new__(cls, message, [build(member) for member in members if member is not None])
+        group = BaseExceptionGroup.__new__(cls, message, [build(member) for member in members if member is not None])
         vars(group).update(attributes)
         return group
 

@@ -6,12 +6,10 @@ Their pickles also hold memory layout, padding and caches, which change in a pic
 
 import sys
 from collections.abc import Callable
-from enum import Enum
 from typing import Any
 
 from rayraft.machine.class_cache import cache_per_class
 from rayraft.machine.hashing.digest import DIGEST_HOOK, digest_of
-from rayraft.machine.hashing.enums import enum_by_name
 from rayraft.machine.pickling.locks import is_lock_class, lock_content
 
 _X87_MANTISSA_BITS, _X87_BYTES = 63, 10  # the rest of a long double on x86 is padding
@@ -34,18 +32,12 @@ def content_of(value: Any) -> Any:
     return value if convert is None or hasattr(kind, DIGEST_HOOK) else convert(value)
 
 
-def content_with_enum_names(value: Any) -> Any:
-    """Like `content_of`, for stored hashes that have enum members by name."""
-    return content_of(enum_by_name(value))
-
-
 class ContentTracker:
-    """A `content_of` that records whether it has replaced anything, and whether it has seen an enum member."""
+    """A `content_of` that records whether it has replaced anything."""
 
-    has_replaced = has_enums = False
+    has_replaced = False
 
     def __call__(self, value: Any) -> Any:
-        self.has_enums |= issubclass(type(value), Enum)
         content = content_of(value)
         self.has_replaced |= content is not value
         return content

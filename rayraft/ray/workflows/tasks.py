@@ -83,7 +83,8 @@ async def launch(call: RemoteCall, this: ThisStep) -> Outcome:
     boxed = [at for at, each in enumerate(call.externals) if type(each) is Boxed]
     externals = [each.reference if type(each) is Boxed else each for each in call.externals]
     function = _put_if_large(call.function, len(call.function))
-    modules = _put_if_large(code.active_shipped_modules, len(code.active_shipped_modules.sources))
+    shipped = code.shipped_modules(call.classes)
+    modules = _put_if_large(shipped, len(shipped.sources))
     try:
         remote = _remote_function_for_step(step.name, max_calls)
         about = this, function, call.arguments, modules, step.spill_dir, step.timeout, boxed

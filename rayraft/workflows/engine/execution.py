@@ -10,6 +10,7 @@ import traceback
 from asyncio import _get_running_loop as running_loop
 from collections.abc import Callable
 from functools import partial
+from itertools import cycle
 from typing import Any, NamedTuple
 
 from rayraft.client.durability import ARCHIVE
@@ -22,7 +23,6 @@ from rayraft.coordination.workflow_scope import StopExecution, raising
 from rayraft.errors import FlowStopped
 from rayraft.formats.step_keys import LegacyStepKeys
 from rayraft.machine.coordination.runs import BACKOFF, CANCELLED, DISCARDED, MISMATCH
-from rayraft.machine.hashing.content import ContentTracker
 from rayraft.util.uptime import uptime
 from rayraft.workflows.effects.command_keys import CommandKeys
 from rayraft.workflows.effects.holdings import RunHoldings
@@ -50,8 +50,9 @@ from rayraft.workflows.engine.suspension import Suspender
 from rayraft.workflows.outcomes import pack_error
 from rayraft.workflows.values.call_identity import (
     NO_RECEIVER,
-    WITH_ENUM_NAMES,
+    OLDER_FORMS,
     CallHash,
+    FormTracker,
     ImplicitStepInputs,
     Receiver,
     call_hash,
@@ -361,17 +362,17 @@ class RunExecution(Holding):
         self, name: str, receiver: Receiver, args: tuple[Any, ...], kwargs: dict[str, Any], plain_trees: bool
     ) -> CallHash:
         """Hash a call by content, unless an earlier version has recorded it by its pickled form."""
-        visit, tracker = self.classes.register_classes_of, ContentTracker()
+        visit, tracker = self.classes.register_classes_of, FormTracker()
         hashed = call_hash(name + receiver.by_content, args, kwargs, visit, tracker, plain_trees=plain_trees)
         if (tracker.has_replaced or receiver.by_content != receiver.as_pickled) and self.history.loaded_hashes:
             as_pickled = call_hash(name + receiver.as_pickled, args, kwargs, visit)
             if as_pickled.hash in self.history.loaded_hashes:
                 return as_pickled
-        may_have_names = self.history.unreplayed_keys and (tracker.has_enums or receiver.with_enum_names)
-        if may_have_names and hashed.hash not in self.history.loaded_hashes:
-            identities = receiver.with_enum_names or (receiver.by_content, receiver.as_pickled)
-            for identity, convert in zip(identities, WITH_ENUM_NAMES, strict=True):
-                older = call_hash(name + identity, args, kwargs, convert=convert).hash
+        may_be_older = self.history.unreplayed_keys and (tracker.has_older_forms or receiver.older_forms)
+        if may_be_older and hashed.hash not in self.history.loaded_hashes:
+            identities = receiver.older_forms or cycle((receiver.by_content, receiver.as_pickled))
+            for identity, convert in zip(identities, OLDER_FORMS, strict=False):
+                older = call_hash(name + identity, args, kwargs, convert=convert, plain_trees=plain_trees).hash
                 if older in self.history.loaded_hashes:
                     return hashed._replace(hash=older)
         return hashed

@@ -241,13 +241,8 @@ def _is_finally(code: CodeType, offset: int) -> bool:
 
     Python compiles such a body once for each path that reaches it, so a handler starts between two copies.
     """
-    lines = {at: line for start, end, line in code.co_lines() for at in range(start, end, 2)}
     instructions = [*dis.get_instructions(code)]
-    places = [(each.opname, getattr(each, "positions", None) or lines.get(each.offset)) for each in instructions]
+    places = [(each.opname, each.positions) for each in instructions]
     here = max((at for at, each in enumerate(instructions) if each.offset <= offset), default=0)
     copies = [at for at, place in enumerate(places) if place == places[here]]
-    between = instructions[copies[0] : copies[-1]]
-    if "PUSH_EXC_INFO" in dis.opmap:  # since Python 3.11, handlers come after all other code
-        return any(each.opname == "PUSH_EXC_INFO" for each in between)
-    handlers = {each.argval for each in instructions[: copies[0]] if each.opname == "SETUP_FINALLY"}
-    return any(each.offset in handlers for each in between)
+    return any(each.opname == "PUSH_EXC_INFO" for each in instructions[copies[0] : copies[-1]])

@@ -155,7 +155,7 @@ def _pickle_code(value: Any, classes: Classes, externals: list[Any], *, is_argum
     with suppress(Exception):
         return _CallPickler(classes, externals, None, is_argument=is_argument).dumps(value)
     del externals[count:]
-    return _CallPickler(classes, externals, ModuleGlobals(()), is_argument=is_argument).dumps(value)
+    return _CallPickler(classes, externals, ModuleGlobals(), is_argument=is_argument).dumps(value)
 
 
 class _CallPickler(ClassPickler):
@@ -172,7 +172,7 @@ class _CallPickler(ClassPickler):
             reduced = super().reducer_override(obj)
             if self._shared is None or type(obj) is not FunctionType or reduced is NotImplemented:
                 return reduced
-            return self._shared.reduce_function(obj, reduced)
+            return reduced if self._classes.private_name_of(obj) else self._shared.reduce_function(obj, reduced)
         self._externals.append(passed)
         return external, (len(self._externals) - 1,)
 

@@ -36,7 +36,14 @@ from rayraft.workflows.outcomes import (
     traceback_of,
 )
 from rayraft.workflows.values.classes import Classes
-from rayraft.workflows.values.code import Call, flag_as_archived
+from rayraft.workflows.values.code import (
+    Call,
+    Modules,
+    flag_as_archived,
+    modules_digest,
+    private_modules_for,
+    shipped_modules,
+)
 
 log = logging.getLogger("rayraft")
 # How long a cancelled run waits for a child before it checks which children still clean up. The interval doubles.
@@ -153,6 +160,9 @@ def _load_run_code(run: RunExecution, call: Call | None) -> Call:
             f"the function of {run.name!r} could not be stored, so only an application that defines it can resume "
             "the run"
         )
+    if call is None and (digest := modules_digest(code)) not in ("", shipped_modules(None).digest):
+        sources = take_steps(run.recorder.call_with_retries(run.coordinator.run_modules, digest))
+        run.classes.private_modules = private_modules_for(Modules(digest, sources or b""))
     try:
         function, args, kwargs = call or run.classes.load_code(code)
     except Exception as error:
@@ -202,7 +212,7 @@ def _join_threads(run: RunExecution) -> None:
 
 
 def _continuation(error: BaseException) -> ContinueAsNew | None:
-    leaves = [each for each in causes_of(error, chains=False) if not hasattr(each, "exceptions")]
+    leaves = [each for each in causes_of(error, chains=False) if not isinstance(each, BaseExceptionGroup)]
     return leaves[0] if len(leaves) == 1 and isinstance(leaves[0], ContinueAsNew) else None
 
 

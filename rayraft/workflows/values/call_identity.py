@@ -5,16 +5,19 @@ import weakref
 from collections import Counter
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
-from functools import partial
+from enum import Enum
+from functools import partial, reduce
 from hashlib import blake2b
 from itertools import chain
 from operator import length_hint
+from pathlib import PurePath
 from reprlib import Repr
 from types import CellType, FrameType
 from typing import Any, Final, NamedTuple
 
 from rayraft.client.handle import Handle
-from rayraft.machine.hashing.content import ContentTracker, content_of, content_with_enum_names
+from rayraft.formats.path_hashes import path_by_parts
+from rayraft.machine.hashing.content import ContentTracker, content_of
 from rayraft.machine.hashing.digest import DIGEST_HOOK, digest_of
 from rayraft.machine.hashing.enums import enum_by_name
 from rayraft.machine.pickling.arguments import PLAIN_TYPES
@@ -25,10 +28,34 @@ from rayraft.workflows.values.attributes import attributes_of, has_own_attribute
 
 Convert = Callable[[Any], Any]  # returns what to hash in place of an object
 HASH_BYTES: Final = 8
-# For stored hashes of calls that have enum members by name.
-WITH_ENUM_NAMES: Final[tuple[Convert, ...]] = content_with_enum_names, enum_by_name
 # Stored hashes depend on these limits. A larger argument is hashed piece by piece, which needs no copy of it.
 _MAX_TREE_ITEMS, _MAX_TREE_LENGTH = 2_000_000, 64 << 20
+
+
+class OlderForm(NamedTuple):
+    """How a stored hash may have enum members and paths, whose pickles depend on the version of Python."""
+
+    converters: tuple[Convert, ...]
+
+    def __call__(self, value: Any) -> Any:
+        return reduce(lambda converted, convert: convert(converted), self.converters, value)
+
+
+OLDER_FORMS: Final = tuple(
+    OlderForm((*pickled, *content))
+    for pickled in ((enum_by_name,), (path_by_parts,), (enum_by_name, path_by_parts))
+    for content in ((content_of,), ())
+)
+
+
+class FormTracker(ContentTracker):
+    """Also records whether it has seen a value that has `OLDER_FORMS`."""
+
+    has_older_forms = False
+
+    def __call__(self, value: Any) -> Any:
+        self.has_older_forms |= issubclass(type(value), (Enum, PurePath))
+        return super().__call__(value)
 
 
 class _ShortRepr(Repr):
@@ -55,13 +82,13 @@ class Receiver(NamedTuple):
 
     by_content: str = ""
     as_pickled: str = ""
-    with_enum_names: tuple[str, ...] = ()  # for each of `WITH_ENUM_NAMES`, if the object holds enum members
+    older_forms: tuple[str, ...] = ()  # for each of `OLDER_FORMS`, if the object holds enum members or paths
 
     @classmethod
     def of(cls, identify: Callable[[Convert], str]) -> Receiver:
-        by_content = identify(tracker := ContentTracker())
+        by_content = identify(tracker := FormTracker())
         as_pickled = identify(_unchanged) if tracker.has_replaced else by_content
-        return cls(by_content, as_pickled, tuple(map(identify, WITH_ENUM_NAMES)) if tracker.has_enums else ())
+        return cls(by_content, as_pickled, tuple(map(identify, OLDER_FORMS)) if tracker.has_older_forms else ())
 
 
 NO_RECEIVER: Final = Receiver()

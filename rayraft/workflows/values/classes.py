@@ -6,7 +6,9 @@ therefore refer to such a class by name, and the reader uses the copy that came 
 
 import importlib
 import io
+import operator
 import pickle
+import pkgutil
 from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
 from functools import partial, reduce
@@ -23,6 +25,7 @@ from rayraft.machine.pickling.unpickling import (
     Skeleton,
     loads_with_unpickler,
 )
+from rayraft.workflows.values.stored_modules import PrivateModules
 
 type ClassKey = tuple[str, str, int]  # module, qualified name, and an ordinal among classes with that name
 # The ordinal of a class that is not part of the code, and must not be mistaken for one that is.
@@ -42,20 +45,42 @@ def external(index: int) -> Any:
     raise LookupError(f"external object {index} is missing")
 
 
+class ImportedGlobal:
+    """A placeholder that unpickles as a global of a module, which the reader imports, or as the module itself."""
+
+    def __init__(self, module: str, name: str = "") -> None:
+        self.module, self._name = module, name
+
+    def __reduce__(self) -> Any:
+        if not self._name:
+            return cloudpickle_private.subimport, (self.module,)
+        return pkgutil.resolve_name, (f"{self.module}:{self._name}",)
+
+    def reduce_as_object(self) -> Any:
+        """Return the reduce value of the object that this stands for."""
+        return operator.getitem, ([self], 0)
+
+
+def step_path(function: FunctionType) -> str:
+    """Return where a module has the function of a step, whose own name is bound to the step."""
+    return f"{function.__qualname__}.function"
+
+
 class Classes:
     """The user's classes in one execution of a workflow or of a remote step."""
 
     def __init__(self) -> None:
         self.names: dict[type, ClassKey] = {}
         self.tracker_ids: dict[type, str] = {}  # cloudpickle's ID for each class in the process that defined it
-        self.modules: dict[int, ModuleType] = {}  # modules that were pickled by value, keyed by id
+        self.modules: dict[int, ModuleType] = {}  # modules that stored code has by value, keyed by id
+        self.private_modules: PrivateModules | None = None  # if this process has another version of the run's modules
         self.namespace: Mapping[str, Any] = {}  # the function's globals, used if it cannot be pickled
         self._by_name: dict[ClassKey, type] = {}
 
     def copy(self) -> Classes:
         copy = Classes()
         copy.names, copy.tracker_ids, copy.modules = {**self.names}, {**self.tracker_ids}, {**self.modules}
-        copy._by_name = {**self._by_name}
+        copy._by_name, copy.private_modules = {**self._by_name}, self.private_modules
         return copy
 
     def add(self, cls: type, ordinal: int | None = None) -> None:
@@ -77,6 +102,7 @@ class Classes:
                 cls not in self.names
                 and cls not in PLAIN_TYPES
                 and not cloudpickle_private.should_pickle_by_reference(cls)
+                and self.private_name_of(cls) is None
             ):
                 self.add(cls, 0 if "<locals>" in cls.__qualname__ else None)
         elif value.__closure__ and id(value) not in (seen := seen or set()):
@@ -93,7 +119,31 @@ class Classes:
             cls = self._by_name.get((module, qualname.rpartition(".")[2], 0))
         if cls is None and self.namespace.get("__name__") == module:
             cls = self.namespace.get(qualname)
+        if cls is None and self.private_modules is not None:
+            cls = self.private_modules.find(module, qualname)
         return cls if isinstance(cls, type) else None
+
+    def private_name_of(self, obj: Any) -> ImportedGlobal | None:
+        """Return the name of one of the `private_modules`, or of a class or a function that they define."""
+        if (private := self.private_modules) is None:
+            return None
+        if type(obj) is ModuleType:
+            return ImportedGlobal(obj.__name__) if obj.__name__ in private else None
+        if not callable(obj) or not isinstance(getattr(obj, "__qualname__", None), str):
+            return None
+        module = getattr(obj, "__module__", "")
+        paths = (path for path in (obj.__qualname__, step_path(obj)) if private.find(module, path) is obj)
+        return next((ImportedGlobal(module, path) for path in paths), None)
+
+    def private_global(self, module: str, name: str) -> Any:
+        """Return what a pickle's reference means in the `private_modules`, or None if they do not affect it."""
+        if (private := self.private_modules) is None:
+            return None
+        if (module, name) == (pkgutil.__name__, pkgutil.resolve_name.__name__):
+            return private.resolve
+        if "cloudpickle" in module and name == cloudpickle_private.subimport.__name__:
+            return private.import_module
+        return private.find(module, name)
 
     def dumps(self, value: Any, *, portable: bool = False) -> bytes:
         """Pickle a value. Only a ``portable`` pickle can be read without the run's code."""
@@ -103,7 +153,8 @@ class Classes:
 
     def loads(self, data: bytes, **hooks: Any) -> Any:
         """Unpickle a value using these classes. Raise Unreadable on failure."""
-        return loads_with_unpickler(data, partial(_ValueUnpickler, self, **hooks), is_plain=not (hooks or self.names))
+        is_plain = not (hooks or self.names or self.private_modules)
+        return loads_with_unpickler(data, partial(_ValueUnpickler, self, **hooks), is_plain=is_plain)
 
     def load_code(self, data: bytes, externals: Callable[[int], Any] = external) -> Any:
         """Unpickle code, and register a new copy of each class in it that is not yet known."""
@@ -136,6 +187,8 @@ class ClassPickler(ValuePickler):
         if id(obj) in classes.modules:  # a different version of the module may be importable here
             state = {name: value for name, value in vars(obj).items() if name != "__builtins__"}
             return cloudpickle_private.dynamic_subimport, (obj.__name__, state)
+        if (imported := classes.private_name_of(obj)) is not None:
+            return imported.reduce_as_object()
         is_class = issubclass(type(obj), type)
         if is_class and not self._portable and obj in classes.names:
             return known_class, classes.names[obj]
@@ -162,7 +215,8 @@ class _ValueUnpickler(ResultUnpickler):
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) == (known_class.__module__, known_class.__name__):
             return lambda *full: self._classes.find(*full) or known_class(*full)
-        return self._classes.find(module, name) or super().find_class(module, name)
+        found = self._classes.find(module, name) or self._classes.private_global(module, name)
+        return found or super().find_class(module, name)
 
     def _find_or_create(self, skeleton: Skeleton) -> Any:
         name = skeleton.name
@@ -183,7 +237,7 @@ class _CodeUnpickler(ClassMappingUnpickler):
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) == (external.__module__, external.__name__):
             return self._externals
-        resolved = super().find_class(module, name)
+        resolved = self._classes.private_global(module, name) or super().find_class(module, name)
         return self._module if resolved is cloudpickle_private.dynamic_subimport else resolved
 
     def _module(self, name: str, state: dict[str, Any]) -> ModuleType:

@@ -2,11 +2,9 @@
 
 import dis
 import hashlib
-import operator
 import os
-import pkgutil
 import sys
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cache, lru_cache, reduce
 from types import CodeType, FunctionType, ModuleType
@@ -23,8 +21,8 @@ from rayraft.machine.code.modules import (
 )
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.arguments import PLAIN_TYPES, pickle_value
-from rayraft.machine.pickling.by_value import pickling_by_value
-from rayraft.workflows.values.classes import Classes, ClassPickler
+from rayraft.workflows.values.classes import Classes, ClassPickler, ImportedGlobal, step_path
+from rayraft.workflows.values.stored_modules import PrivateModules, RunOverlay
 
 type Call = tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]
 _MODULES_TRAILER: Final = b"\0modules"  # follows the pickle and the hash of its modules; pickle ignores trailing bytes
@@ -35,7 +33,7 @@ _IMPORT_NAME: Final = dis.opmap["IMPORT_NAME"]
 
 
 class Modules(NamedTuple):
-    """The sources of the user modules that cannot be pickled, so a worker has to import them for a run."""
+    """The sources of the user modules that a run imports."""
 
     digest: str = ""
     sources: bytes = b""
@@ -55,7 +53,28 @@ active_shipped_modules = Modules()  # the modules that this process imports inst
 
 @lru_cache(maxsize=8)
 def _overlay(sources: bytes) -> Overlay:
-    return Overlay(unpack_sources(sources))
+    return RunOverlay(unpack_sources(sources))
+
+
+def shipped_modules(classes: Classes | None) -> Modules:
+    """Return the modules that an execution imports instead of this process's files."""
+    if classes is None or classes.private_modules is None:
+        return active_shipped_modules
+    return Modules(classes.private_modules.digest, classes.private_modules.sources)
+
+
+def private_modules_for(modules: Modules) -> PrivateModules | None:
+    """Return copies of a run's modules, or None if this process has the same version of them."""
+    stored = modules.overlay().sources
+    own = _collect_module_sources(frozenset(stored), active_shipped_modules).overlay().sources
+    if all(name in own and own[name].text == stored[name].text and is_user_module(name) for name in stored):
+        return None
+    return _private_modules(modules)
+
+
+@lru_cache(maxsize=8)
+def _private_modules(modules: Modules) -> PrivateModules:
+    return PrivateModules(*modules)
 
 
 def modules_digest(data: bytes) -> str:
@@ -82,128 +101,86 @@ def is_flagged_as_archived(data: bytes) -> bool:
 
 
 def pack_code(call: Call, parent: Classes | None = None) -> PackedCode:
-    """Pickle a call together with the user code it depends on.
+    """Pickle a call, and collect the source of the user modules that it refers to by name.
 
-    Other machines may lack the user's modules or have different versions. ``parent`` holds the classes of the calling
-    run.
+    Other machines may lack those modules or have different versions. ``parent`` holds the classes of the calling run.
     """
-    own = _user_modules()
-    with suppress(Exception):
-        return _pack(call, own, parent, None)
-    # A module holds a lock or a connection, so the worker imports all modules but the function's package, or all.
-    package = (getattr(call[0], "__module__", None) or MAIN_MODULE).partition(".")[0]
-    if copied := [name for name in own if name.partition(".")[0] == package]:
-        with suppress(Exception):
-            return _pack(call, copied, parent, ModuleGlobals(copied))
-    return pack_code_as_source(call, parent)
-
-
-def pack_code_as_source(call: Call, parent: Classes | None = None) -> PackedCode:
-    """Like `pack_code`, but refer to user modules by name and ship their source, which any Python can compile."""
-    return _pack(call, (), parent, ModuleGlobals(()))
-
-
-def _pack(call: Call, copied: Collection[str], parent: Classes | None, shared: ModuleGlobals | None) -> PackedCode:
-    with pickling_by_value(copied):
-        data = (pickler := _CodePickler((), parent, shared)).dumps(call)
-        modules = _collect_module_sources(frozenset(pickler.imports))
-        if modules.digest:
-            data = (pickler := _CodePickler(modules.overlay().sources, parent, shared)).dumps(call)
-            data += modules.digest.encode() + _MODULES_TRAILER
+    try:
+        data = (pickler := _CodePickler(parent, None)).dumps(call)
+    except Exception:  # a script's function may use a lock or a connection that a module has created
+        data = (pickler := _CodePickler(parent, ModuleGlobals())).dumps(call)
+    modules = _collect_module_sources(frozenset(pickler.imports), shipped_modules(parent))
+    if modules.digest:
+        data += modules.digest.encode() + _MODULES_TRAILER
     return PackedCode(data, pickler.classes, modules)
-
-
-class _ImportedGlobal:
-    """A placeholder that unpickles as a global of a module, which the reader imports."""
-
-    def __init__(self, module: str, name: str) -> None:
-        self.module, self._name = module, name
-
-    def __reduce__(self) -> Any:
-        return pkgutil.resolve_name, (f"{self.module}:{self._name}",)
 
 
 class ModuleGlobals:
     """Pickles by name the globals of user modules that cannot be pickled by value.
 
-    cloudpickle copies each global that a function uses, even one that it imported from another module. It also copies
-    the function of a step, whose name is bound to the step instead.
+    cloudpickle copies each global that a function uses, even one that it imported from another module.
     """
 
-    def __init__(self, copied: Collection[str]) -> None:
-        """``copied`` has the modules that are pickled by value, and that the reader does not import."""
-        self._copied = copied
+    def __init__(self) -> None:
         self._names: dict[int, tuple[str, str]] = {}
-        for module in _user_modules():  # a module comes after those that it imports, so the defining one wins
+        for module in filter(_is_shipped, [*sys.modules]):  # a module follows its imports, so the defining one wins
             for name, value in [*getattr(sys.modules.get(module), "__dict__", {}).items()]:
                 if name.isidentifier() and not name.startswith("__"):
                     self._names.setdefault(id(value), (module, name))
 
     def reduce_function(self, function: FunctionType, reduced: Any) -> Any:
         """Adapt ``reduced``, which pickles a function by value."""
-        module = function.__module__
-        if module not in self._copied and module in _user_modules():
-            path = f"{function.__qualname__}.function"
-            with suppress(AttributeError):
-                found: Any = reduce(getattr, path.split("."), sys.modules[module])
-                if found is function:
-                    return operator.getitem, ([_ImportedGlobal(module, path)], 0)
+        if (imported := _imported_step(function)) is not None:
+            return imported.reduce_as_object()
         make, args, (attributes, slots), *rest = reduced
         used = {name: self._by_name_if_unpicklable(value) for name, value in slots["__globals__"].items()}
         return make, args, (attributes, slots | {"__globals__": used}), *rest
 
     def _by_name_if_unpicklable(self, value: Any) -> Any:
-        if type(value) in PLAIN_TYPES or (name := self._names.get(id(value))) is None or name[0] in self._copied:
+        if type(value) in PLAIN_TYPES or (name := self._names.get(id(value))) is None:
             return value
         try:
             pickle_value(value)
         except Exception:
-            return _ImportedGlobal(*name)
+            return ImportedGlobal(*name)
         return value
+
+
+def _imported_step(function: FunctionType) -> ImportedGlobal | None:
+    """Return the name of a function that a user module defines as a step, which cloudpickle would copy."""
+    path = step_path(function)
+    with suppress(KeyError, AttributeError):
+        found: Any = reduce(getattr, path.split("."), sys.modules[function.__module__])
+        if found is function and _is_shipped(function.__module__):
+            return ImportedGlobal(function.__module__, path)
+    return None
 
 
 class _CodePickler(ClassPickler):
     """Collects in ``imports`` the modules that loading or running the code imports."""
 
-    def __init__(self, imported: Collection[str], parent: Classes | None, shared: ModuleGlobals | None) -> None:
-        """Pickle classes from the ``imported`` modules by name, because the worker imports those anyway."""
+    def __init__(self, parent: Classes | None, shared: ModuleGlobals | None) -> None:
         self.classes = Classes() if parent is None else parent.copy()
         super().__init__(self.classes, registers=True)
         self.imports: set[str] = set()
-        self._imported, self._shared = imported, shared
+        self._shared = shared
 
     def reducer_override(self, obj: Any) -> Any:
         if type(obj) is FunctionType and _CLOUDPICKLE_GLOBALS.get(obj.__name__) is obj:
             return NotImplemented  # every pickle names several of these helpers, and the general lookup is slow
-        if type(obj) is CodeType:
-            return _reduce_code(obj, id(obj))
-        is_class = issubclass(type(obj), type)
-        if is_class and obj.__module__ in self._imported and _is_importable(obj):
-            return NotImplemented
+        if type(obj) is FunctionType and (imported := self.classes.private_name_of(obj) or _imported_step(obj)):
+            return imported.reduce_as_object()
         reduced = super().reducer_override(obj)
         if type(obj) is FunctionType and reduced is not NotImplemented:
             self.imports.update(_imported_module_names(obj.__code__, obj.__globals__.get("__package__") or ""))
             return reduced if self._shared is None else self._shared.reduce_function(obj, reduced)
-        if type(obj) is _ImportedGlobal:
+        if type(obj) is ImportedGlobal:
             self.imports.add(obj.module)
-        elif reduced is NotImplemented and (is_class or type(obj) is FunctionType):
-            self.imports.add(obj.__module__)
         elif type(obj) is ModuleType and self.dispatch_table[ModuleType](obj)[1] == (obj.__name__,):
             self.imports.add(obj.__name__)
+        elif reduced is NotImplemented and type(module := getattr(obj, "__module__", None)) is str:
+            self.imports.add(module)  # any object may pickle as its name, as an `lru_cache` does
         return reduced
-
-
-@lru_cache(maxsize=4096)
-def _reduce_code(code: CodeType, identity: int) -> Any:
-    """Reduce a code object once. Equal ones may come from different files, so the key includes its ``identity``."""
-    return ClassPickler.dispatch_table[CodeType](code)
-
-
-def _is_importable(cls: type) -> bool:
-    resolved: Any = sys.modules.get(cls.__module__)
-    for part in cls.__qualname__.split("."):
-        resolved = getattr(resolved, part, None)
-    return resolved is cls
 
 
 @lru_cache(maxsize=4096)
@@ -227,44 +204,35 @@ def _import_statements(code: CodeType, package: str) -> Iterator[str]:
             yield from modules_of_from_import(package, level, instruction.argval, names or ())
 
 
-_modules_cache: dict[frozenset[str], tuple[Modules, list[str], list[tuple[int, int]]]] = {}
+_modules_cache: dict[frozenset[str], tuple[Modules, dict[str, str], list[tuple[str, int, int]]]] = {}
 
 
-def _collect_module_sources(imports: frozenset[str]) -> Modules:
+def _collect_module_sources(imports: frozenset[str], inherited: Modules) -> Modules:
     """Return the sources of the user modules among ``imports`` and their transitive imports."""
     # A child run gets its parent's version.
-    if active_shipped_modules.digest and not imports.isdisjoint(active_shipped_modules.overlay().sources):
-        return active_shipped_modules
+    if inherited.digest and not imports.isdisjoint(inherited.overlay().sources):
+        return inherited
     if (known := _modules_cache.get(imports)) is not None and _file_versions(known[1]) == known[2]:
         return known[0]
     sources = collect_module_sources(
         sorted(name for name in imports if name and name != MAIN_MODULE and is_user_module(name))
     )
     sources = {name: source for name, source in sources.items() if name.partition(".")[0] != "rayraft"}
-    packed, files = pack_sources(sources), [source.file for source in sources.values()]
+    packed, files = pack_sources(sources), {name: source.file for name, source in sources.items()}
     modules = Modules(hashlib.sha256(packed).hexdigest()[:_DIGEST_LENGTH], packed) if sources else Modules()
     _modules_cache[imports] = modules, files, _file_versions(files)
     return modules
 
 
-def _file_versions(files: list[str]) -> list[tuple[int, int]]:
+def _file_versions(files: dict[str, str]) -> list[tuple[str, int, int]]:
+    """Describe the files of these modules. One may since have been imported from another file."""
     versions = []
-    for file in files:
+    for name, known in files.items():
+        file = getattr(sys.modules.get(name), "__dict__", {}).get("__file__") or known
         with suppress(OSError):
             status = os.stat(file)
-            versions.append((status.st_mtime_ns, status.st_size))
+            versions.append((file, status.st_mtime_ns, status.st_size))
     return versions
-
-
-_user_modules_cache: tuple[tuple[int, str], list[str]] = (0, ""), []
-
-
-def _user_modules() -> list[str]:
-    """Return the user modules that this process has imported. The list is refreshed after each import."""
-    global _user_modules_cache
-    if _user_modules_cache[0] != (state := (len(sys.modules), next(reversed(sys.modules)))):
-        _user_modules_cache = state, [name for name in [*sys.modules] if _is_shipped(name)]
-    return _user_modules_cache[1]
 
 
 @cache

@@ -1,4 +1,4 @@
-"""Packing the code of a run whose modules cannot be pickled."""
+"""The code of a run refers to the user's modules by name, and comes with their source."""
 
 import importlib
 import shutil
@@ -10,9 +10,8 @@ from typing import Any
 
 import pytest
 
-from rayraft.machine.pickling.arguments import pickle_value
 from rayraft.workflows.values.classes import Classes
-from rayraft.workflows.values.code import _reduce_code, pack_code
+from rayraft.workflows.values.code import pack_code
 
 RESOURCES = {
     "variable": "import contextvars\nresource = contextvars.ContextVar('tenant')",
@@ -47,7 +46,6 @@ def forget_modules() -> None:
 def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     (tmp_path / "bakery").mkdir()
     monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setattr("rayraft.workflows.values.code._user_modules_cache", ((0, ""), []))
     yield tmp_path
     forget_modules()
 
@@ -83,18 +81,10 @@ def test_worker_imports_unpicklable_globals_from_the_shipped_modules(
     with code.modules.overlay().installed():
         used, currency = Classes().load_code(code.data)[0]()
         assert used is sys.modules[module].resource
-    assert currency == ("NOK" if module == "oven" or is_local else "EUR"), "only a copy has state set after import"
+    assert currency == ("NOK" if is_local else "EUR"), "only a copy has state set after import"
 
 
 def test_unpicklable_workflow_argument_is_rejected_even_if_it_is_a_module_global(root: Path) -> None:
     flows = import_flows(root, "bakery/context.py", "lock", "from .context import resource", "resource")
     with pytest.raises(TypeError, match="cannot pickle"):
         pack_code((flows.main, (flows.resource,), {}))
-
-
-def test_packing_reduces_a_code_object_once_and_keeps_equal_ones_apart() -> None:
-    functions = [eval(compile("lambda: 1", file, "eval"), {}) for file in ("first.py", "second.py")]
-    before = _reduce_code.cache_info().misses
-    packed = [pack_code((function, (), {})) for function in functions * 2]
-    assert _reduce_code.cache_info().misses - before == 2
-    assert [each.data for each in packed] == [pickle_value((function, (), {})) for function in functions * 2]
