@@ -48,7 +48,7 @@ def stored_with(first: int) -> Callable[[Record], Record]:
                 values.pop()
             return values
 
-        cls.__getstate__ = getstate  # type: ignore[attr-defined]
+        cls.__getstate__ = getstate  # type: ignore[method-assign, assignment]
         cls.__setstate__ = _set_fields  # type: ignore[attr-defined]
         return cls
 

@@ -25,8 +25,9 @@ available_node_types:
 file_mounts: {~/main.py: main.py, ~/wheels: wheels}
 setup_commands:  # these replace Ray's own, so they must also select a Python
   - cloud-init status --wait || true
-  - sudo apt-get update && sudo apt-get -o DPkg::Lock::Timeout=600 install -y python3-venv nfs-common
-  - python3 -m venv ~/venv && echo 'export PATH="$HOME/venv/bin:$PATH"' >> ~/.bashrc
+  - sudo apt-get update && sudo apt-get -o DPkg::Lock::Timeout=600 install -y pipx nfs-common
+  - pipx run uv venv --clear --seed --python 3.14 ~/venv  # Ubuntu 24.04 has only 3.12
+  - echo 'export PATH="$HOME/venv/bin:$PATH"' >> ~/.bashrc
   - ~/venv/bin/pip install "ray[default]==2.61.0" boto3 ~/wheels/*.whl
 worker_start_ray_commands:
   # Mounted here, because a stopped instance that is reused skips the setup commands.

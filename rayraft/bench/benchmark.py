@@ -24,7 +24,7 @@ def benchmark(
     repeats: int = 1,
     address: str | None = None,
     **options: Any,
-) -> Report:
+) -> "Report":  # noqa: UP037 (`inspect.signature` would evaluate a bare name)
     """Benchmark your own object, or rayraft itself, and display the progress.
 
     ```python

@@ -18,7 +18,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NoReturn, Protocol, cast
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol, Self, cast
 from uuid import UUID
 
 from rayraft.client import task_key_uses
@@ -51,8 +51,6 @@ from rayraft.machine.streamed_queries import STREAMED_METHODS
 from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
 
 if TYPE_CHECKING:
-    from typing import Self
-
     from rayraft.machine import typed
 
 _OWNING_COMMANDS = frozenset({"compare_and_swap", "put", "put_if"})

@@ -13,7 +13,7 @@ from typing import Any, NoReturn
 from rayraft.errors import BadCall
 from rayraft.machine.pickling.arguments import CallTooLarge
 
-CACHE_OPCODE = 0  # the opcode of the inline cache entries after an instruction, since Python 3.11
+CACHE_OPCODE = 0  # the opcode of the inline cache entries after an instruction
 GET_AWAITABLE = dis.opmap["GET_AWAITABLE"]
 WAIT_HINT = "use result.result(timeout=...) to wait for the value, or `await result` in a coroutine"
 WAIT_FOR_MANY_HINT = (

@@ -17,7 +17,7 @@ from collections.abc import Callable, Container, Generator, Iterable, Mapping, S
 from math import inf
 from queue import SimpleQueue
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, NoReturn
 
 from msgspec import Struct, field
 
@@ -32,16 +32,15 @@ from rayraft.client.unretrieved import ErrorTracker
 from rayraft.errors import BadCall, CommandTimeout
 from rayraft.machine.calls import Raised, decode_results, unwrap_result, warn_once
 from rayraft.machine.pickling.arguments import PLAIN_TYPES
+from rayraft.machine.typed import Value
 from rayraft.util.locks import new_lock
 from rayraft.util.parameters import ANY_DURATION, Duration, normalize_arguments
 from rayraft.util.per_process import current_process
 
 if TYPE_CHECKING:
     from rayraft.machine.typed import Result as DeclaredResult
-    from rayraft.machine.typed import Value
 else:
     DeclaredResult = Generic
-    Value = TypeVar("Value", covariant=True)  # `TypeVar` accepts a default only since Python 3.13
 
 WITHDRAWN_CALL = b""  # placeholder for a call withdrawn before sending; an encoded call is never empty
 MAX_SCANNED_BYTES = 4096  # searching a larger reply for errors costs more than an `ErrorTracker`

@@ -9,7 +9,6 @@ import time
 from asyncio import _get_running_loop as running_loop
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from concurrent.futures import Future, InvalidStateError
-from concurrent.futures import TimeoutError as FutureTimeout
 from contextvars import copy_context
 from typing import Any, Concatenate, Protocol, TypeVar, cast, overload
 
@@ -61,7 +60,7 @@ class WaitableFuture(Future[Any]):
 
     def wait_done(self, timeout_s: float) -> bool:
         """Block for up to ``timeout_s`` seconds and return whether the future is done."""
-        with contextlib.suppress(FutureTimeout):
+        with contextlib.suppress(TimeoutError):
             self.exception(timeout_s)
         return self.done()
 

@@ -3,6 +3,7 @@
 Start with `connect`, below. `remote.py` builds the handle for a URL.
 """
 
+from os import PathLike
 from typing import TYPE_CHECKING, Any, overload
 
 from rayraft.client.config import ClientConfig, check_timeout
@@ -15,9 +16,6 @@ from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
 from rayraft.util.portability import reject_on_windows
 
 if TYPE_CHECKING:
-    from os import PathLike
-
-    from rayraft.machine.typed import Instance
     from rayraft.ray import typed_handles
     from rayraft.ray.typed import ClassOf
 
@@ -33,7 +31,7 @@ def connect(
     ca_file: str | PathLike[str] | None = ...,
 ) -> typed_handles.Handle: ...
 @overload
-def connect(
+def connect[Instance](
     name: str,
     machine: ClassOf[Instance],
     *,

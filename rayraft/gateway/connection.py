@@ -58,7 +58,7 @@ class GatewayConnection:
 
     def start(self) -> None:
         """Start dialing. Until then, every call fails."""
-        link_thread()  # the dial may end during the exit drain, when Python 3.12 starts no thread
+        link_thread()  # the dial may end during the exit drain, when a thread may fail to start
         arguments = weakref.ref(self), self._wakeup, current_process()
         threading.Thread(target=_run, args=arguments, name="rayraft-gateway-client", daemon=True).start()
 

@@ -71,7 +71,7 @@ def create_identity(
         .not_valid_before(datetime.fromtimestamp(validity.start, UTC))
         .not_valid_after(datetime.fromtimestamp(validity.end, UTC))
         .add_extension(x509.BasicConstraints(ca=is_authority, path_length=None), critical=True)
-        # Strict verification, which is Python's default from 3.13 on, requires both identifiers.
+        # Strict verification, which is Python's default, requires both identifiers.
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(signing_key.public_key()), critical=False)
     )

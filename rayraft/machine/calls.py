@@ -160,7 +160,7 @@ class Raised:
         except Unreadable as cause:
             error = UnreadableException(self.describe())
             error.__cause__ = cause
-        if self.where and hasattr(error, "add_note"):  # Python 3.11 and later
+        if self.where:
             error.add_note(f"Raised on a node of the group (most recent call last):\n{self.frames}")
         return error
 

@@ -60,7 +60,7 @@ from rayraft.raft.types import Entry, EntryKind
 from rayraft.util.buffers import LARGE_BYTES, join
 
 _OK_REPLY = reply(Status.OK)
-_COMMAND_ENTRY_KIND = EntryKind.COMMAND  # an enum member lookup costs a call in Python 3.11
+_COMMAND_ENTRY_KIND = EntryKind.COMMAND  # an enum member lookup is slower than a global's
 _LENGTH_PREFIX = struct.Struct("<Q")
 _FRAGMENTS_FOLLOW = _LENGTH_PREFIX.pack(0)  # stands where the length of the session table would be
 

@@ -8,16 +8,19 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol
 
 Parameters = ParamSpec("Parameters")
 Returned = TypeVar("Returned", covariant=True)
-Instance = TypeVar("Instance")
+Value = TypeVar("Value", covariant=True, default=Any)
+
+
+class ActorClass(Protocol):
+    """A class that is decorated with ``@ray.remote``."""
+
+    def remote(self, *args: Any, **kwargs: Any) -> Any: ...
+
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator
 
-    import typing_extensions
-
     from rayraft.util.parameters import Duration
-
-    Value = typing_extensions.TypeVar("Value", covariant=True, default=Any)
 
     class Result(Generic[Value]):
         """The result of a call that may still be in flight. ``handle.method.remote(...)`` returns it immediately."""
@@ -34,11 +37,6 @@ if TYPE_CHECKING:
 
         def __await__(self) -> Generator[Any, None, Value]:
             """Return or raise the same as `result`, without blocking the event loop."""
-
-    class ActorClass(Protocol):
-        """A class that is decorated with ``@ray.remote``."""
-
-        def remote(self, *args: Any, **kwargs: Any) -> Any: ...
 
     class BoundCall(Protocol[Parameters, Returned]):
         """A command or query of a handle."""

@@ -18,7 +18,7 @@ from rayraft.raft.types import (
     total_entry_size,
 )
 
-_COMMAND_ENTRY_KIND = EntryKind.COMMAND  # an enum member lookup costs a function call in Python 3.11
+_COMMAND_ENTRY_KIND = EntryKind.COMMAND  # an enum member lookup is slower than a global's
 
 
 class LogRegressed(AssertionError):

@@ -22,7 +22,7 @@ class ProgressState(enum.Enum):
 # Per sample, the round trip estimate grows by at most this factor plus this time, so a stall barely affects it.
 MAX_ROUND_TRIP_GROWTH = 1.05
 MIN_ROUND_TRIP_GROWTH_SECONDS = 0.00002
-PROBE, REPLICATE, SNAPSHOT = ProgressState  # an enum member lookup costs a function call in Python 3.11
+PROBE, REPLICATE, SNAPSHOT = ProgressState  # an enum member lookup is slower than a global's
 NOT_STALLED = -1  # differs from every match index, including 0
 
 

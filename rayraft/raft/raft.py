@@ -65,7 +65,7 @@ from rayraft.raft.types import (
     VoteResponse,
 )
 
-_COMMAND_ENTRY_KIND = EntryKind.COMMAND  # an enum member lookup costs a function call in Python 3.11
+_COMMAND_ENTRY_KIND = EntryKind.COMMAND  # an enum member lookup is slower than a global's
 _LEADER_MESSAGE_TYPES = (AppendEntries, Heartbeat, InstallSnapshot)
 _RESPONSE_MESSAGE_TYPES = (VoteResponse, AppendResponse, HeartbeatResponse, InstallSnapshotResponse)
 _ACCEPTED = True  # for `AppendResponse.success`, which is passed by position for speed

@@ -27,7 +27,7 @@ Arguments = ParamSpec("Arguments")
 CLIENT_WORKER_MODULE = "ray.util.client.worker"  # Ray imports it when it first opens a Ray Client connection
 CLIENT_SERVER_MODULE = "ray.util.client.server"  # only benchmarked, and reported as failed if it does not start
 HEAD_SERVICE_METHOD = "/ray.rpc.NodeInfoGcsService/GetClusterId"  # tells the head's port from Ray Client's
-TESTED_VERSIONS = "ray>=2.54,<2.62"
+TESTED_VERSIONS = "ray>=2.55,<2.62"
 API_ERRORS = ImportError, AttributeError, TypeError, KeyError  # a name, a signature or a field has changed
 _REGISTRATION_TIMEOUT_S = 10.0
 _REGISTRATION_POLL_S = 0.005

@@ -28,7 +28,7 @@ from rayraft.storage.crash_marker import CrashMarker
 
 type Replies = list[tuple[RequestKey, bytes]]
 
-_DIGEST_ENTRY_KIND = EntryKind.DIGEST  # an enum member lookup costs a function call in Python 3.11
+_DIGEST_ENTRY_KIND = EntryKind.DIGEST  # an enum member lookup is slower than a global's
 MAX_CRASHES_PER_ENTRY = 3  # process crashes allowed per entry; the second one identifies the poison call
 
 

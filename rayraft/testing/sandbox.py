@@ -13,6 +13,7 @@ from rayraft.formats.api_names import CURRENT_ARGUMENT_NAMES
 from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.user_class import unwrap_user_class
 from rayraft.ray.constructor_arguments import resolve_references
+from rayraft.ray.typed import ClassOf
 from rayraft.sharding.layout import check_group_name
 from rayraft.testing.blueprint import Blueprint
 from rayraft.testing.clock import SandboxClock
@@ -22,9 +23,7 @@ from rayraft.testing.node import replica_execution_context
 from rayraft.util.parameters import CLOCK_ADVANCE, Duration, normalize_arguments, to_seconds
 
 if TYPE_CHECKING:
-    from rayraft.machine.typed import Instance
     from rayraft.ray import typed_handles
-    from rayraft.ray.typed import ClassOf
 
 # The total that the clock can advance; below `rayraft.testing.node.SESSION_LIFETIME_SECONDS`.
 MAX_CLOCK_ADVANCE_YEARS = 25
@@ -59,7 +58,7 @@ class Sandbox:
         self._is_closed = False
 
     @normalize_arguments
-    def start(
+    def start[Instance](
         self,
         machine: ClassOf[Instance],
         *,
@@ -105,7 +104,7 @@ class Sandbox:
         self, name: str, *, timeout: Duration = ..., config: ClientConfig | None = ...
     ) -> typed_handles.Handle: ...
     @overload
-    def connect(
+    def connect[Instance](
         self,
         name: str,
         machine: ClassOf[Instance],

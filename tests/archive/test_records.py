@@ -94,8 +94,8 @@ def test_names_sort_with_the_newest_record_first() -> None:
 
 def test_largest_possible_record_header_fits_within_the_header_size_limit() -> None:
     big, time, name = 2**63 - 1, -1.2345678901234567e-100, "\N{GRINNING FACE}" * 255
-    numbers = {field: big for field, kind in RecordHeader.__annotations__.items() if kind == "int"}
-    times = {field: time for field, kind in RecordHeader.__annotations__.items() if kind == "float"}
+    numbers = {field: big for field, kind in RecordHeader.__annotations__.items() if kind is int}
+    times = {field: time for field, kind in RecordHeader.__annotations__.items() if kind is float}
     others = {
         "number": 10**11 - 1,
         "kind": RecordKind.SEGMENT,

@@ -99,7 +99,6 @@ def test_a_loop_over_a_busy_queue_ends_after_the_item_that_it_has_taken(buffer, 
     assert (received, buffer.contents()) == (["a"], ["b", "c"])
 
 
-@pytest.mark.skipif(not hasattr(asyncio, "timeout"), reason="needs Python 3.11")
 def test_a_timeout_that_came_too_late_cancels_nothing_after_its_block(buffer):
     async def work():
         async with asyncio.timeout(0):

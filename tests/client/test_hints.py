@@ -4,7 +4,6 @@ import asyncio
 import copy
 import gc
 import pickle
-import sys
 from collections.abc import Callable, Iterator
 from concurrent import futures
 from contextlib import suppress
@@ -36,11 +35,7 @@ def handle() -> Iterator[Handle]:
         (lambda result: result.result(5, timeout_s=5), "two names for the same option"),
         (lambda result: futures.wait([result]), r"rayraft\.get\(results\)"),
         (lambda result: list(futures.as_completed([result])), r"rayraft\.get\(results\)"),
-        pytest.param(
-            lambda result: asyncio.run(asyncio.wait([result])),
-            r"await asyncio\.gather\(\*results\)",
-            marks=pytest.mark.skipif(sys.version_info < (3, 11), reason="Python 3.10 takes any awaitable"),
-        ),
+        (lambda result: asyncio.run(asyncio.wait([result])), r"await asyncio\.gather\(\*results\)"),
         (pickle.dumps, "pass on the value instead"),
     ],
 )

@@ -97,7 +97,6 @@ def test_repeat_raises_the_first_exception(ledger):
     assert ledger.read() == ["failed", "lock"]
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="exception notes need Python 3.11")
 def test_first_exception_keeps_its_traceback(ledger):
     with pytest.raises(ValueError, match="in add_then_fail"):
         once(ledger).add_then_fail()

@@ -2,7 +2,6 @@
 
 import weakref
 from collections.abc import Callable
-from concurrent.futures import TimeoutError as FutureTimeout  # another one in Python 3.10
 from math import inf
 from queue import Empty
 from typing import Any
@@ -218,7 +217,7 @@ def test_waiting_thread_that_never_reads_its_reply_is_caught(monkeypatch: pytest
         return wait(self, WAIT_TIMEOUT)
 
     monkeypatch.setattr(Packet, "wait", forgetful)
-    with pytest.raises((AssertionError, RayraftError, FutureTimeout)):
+    with pytest.raises((AssertionError, RayraftError, TimeoutError)):
         test_client.check_a_caller_who_waits_takes_its_answer()
 
 
@@ -232,7 +231,7 @@ def test_departing_waiter_that_does_not_wake_the_next_waiter_is_caught(
         self._waiters.remove(waiter)
 
     monkeypatch.setattr(Packet, "_stop_waiting", leave_and_forget)
-    with pytest.raises((AssertionError, FutureTimeout)):
+    with pytest.raises((AssertionError, TimeoutError)):
         test_client.check_who_waits_no_longer_keeps_nobody_waiting(place)
 
 

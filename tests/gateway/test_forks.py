@@ -180,7 +180,7 @@ def test_child_that_exits_while_it_dials_drains_without_starting_a_thread(served
         import threading
         from rayraft.gateway import connection
         def refuse(_):
-            raise RuntimeError("can't create new thread at interpreter shutdown")  # as in Python 3.12
+            raise RuntimeError("can't create new thread at interpreter shutdown")
         def work():
             exiting, dial = threading.Event(), connection.dial
             connection.dial = lambda *args, **kwargs: exiting.wait() and dial(*args, **kwargs)

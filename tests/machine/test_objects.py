@@ -3,7 +3,6 @@
 import io
 import pickle
 import re
-import sys
 import threading
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -521,7 +520,6 @@ def notes_of(result: Any) -> str:
     return "\n".join(getattr(caught.value, "__notes__", []))
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="exceptions have no notes")
 def test_exception_carries_the_remote_traceback_as_a_note() -> None:
     machine = ObjectMachine(Deep)
     calls = [("dig", (0,)), ("nonsense", ()), ("dig", (100,))]

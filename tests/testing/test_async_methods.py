@@ -12,7 +12,7 @@ from rayraft.machine.api.services import Services
 from rayraft.machine.wire.requests import ACTOR_RULES, FRAGMENT_RULES
 from rayraft.testing import Sandbox
 
-NEED_A_TASK = ["task group", "timeout"] if hasattr(asyncio, "TaskGroup") else []  # Python 3.11 and later
+NEED_A_TASK = ["task group", "timeout"]
 
 
 def logged(method):

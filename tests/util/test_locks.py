@@ -7,8 +7,6 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-import pytest
-
 import rayraft
 from rayraft.client.process.interrupts import SafeCondition
 from rayraft.util.locks import new_lock, new_rlock
@@ -36,7 +34,6 @@ print([sum(interrupt(make) for _ in range(500)) for make in (new_lock, new_rlock
 CALLING = "client", "coordination", "gateway", "links", "ray/client", "ray/discovery", "sharding", "testing"
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="Python 3.10 runs signal handlers between most instructions")
 def test_real_signals_leave_no_lock_held() -> None:
     assert subprocess.check_output([sys.executable, "-c", INTERRUPT_OFTEN], text=True, timeout=100) == "[0, 0, 0]\n"
 

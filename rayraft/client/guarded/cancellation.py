@@ -10,9 +10,8 @@ _postponed: dict[asyncio.Task[Any], int] = {}
 
 
 def cancellation_requests(task: asyncio.Task[Any] | None) -> int:
-    """Return how many requests to cancel a task are in force. Python 3.10 does not count them, and gives 0."""
-    count = getattr(task, "cancelling", None)
-    return 0 if count is None else int(count())
+    """Return how many requests to cancel a task are in force."""
+    return 0 if task is None else task.cancelling()
 
 
 def postpone_cancellation(task: asyncio.Task[Any], earlier_requests: int) -> None:
@@ -29,8 +28,7 @@ def raise_postponed_cancellation() -> None:
 
 def _cancel_again(task: asyncio.Task[Any]) -> None:
     if _take_request(task):
-        if hasattr(task, "uncancel"):  # it is the same request, so it must count once
-            task.uncancel()
+        task.uncancel()  # it is the same request, so it must count once
         task.cancel()
 
 
@@ -39,4 +37,4 @@ def _take_request(task: asyncio.Task[Any] | None) -> bool:
     if task is None or task not in _postponed:
         return False
     earlier_requests = _postponed.pop(task)
-    return not hasattr(task, "cancelling") or cancellation_requests(task) > earlier_requests
+    return task.cancelling() > earlier_requests

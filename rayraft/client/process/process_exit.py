@@ -72,7 +72,7 @@ def run_with_timeout(work: Callable[[], object], what: str, timeout_s: float | N
     thread = threading.Thread(target=run, name="rayraft-exit", daemon=True)
     try:
         thread.start()
-    except RuntimeError:  # Python 3.12 starts no thread while it exits
+    except RuntimeError:  # no thread can start once the interpreter is finalizing
         run()
         return
     thread.join(timeout_s)

@@ -24,7 +24,7 @@ class SideEffect(enum.Enum):
     SEND_REPLY = "answer"
 
 
-# Module-level aliases, because looking up an enum member costs a function call in Python 3.11.
+# Module-level aliases, because looking up an enum member is slower.
 (
     LOG_WRITE,
     LOG_TRUNCATE,

@@ -84,7 +84,7 @@ def command(
     differ between nodes costs a snapshot per call. It may be ``async def``, but it runs to its end in one step: an
     await that would suspend raises BadCall.
 
-    If the method raises, the caller gets the exception, with the remote traceback as a note on Python 3.11 and later.
+    If the method raises, the caller gets the exception, with the remote traceback as a note.
     Changes made before the exception remain. ``atomic=True`` rolls them back by copying the whole object before each
     call, so use it only for small objects.
 

@@ -19,7 +19,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from types import FunctionType
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -36,6 +36,7 @@ from rayraft.machine.pickling.recursion import save_to_bytes, set_recursion_head
 from rayraft.machine.pickling.state import RollbackFailed
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.snapshots import StateNotPreserved
+from rayraft.machine.typed import ActorClass
 from rayraft.machine.user_class import unwrap_user_class
 from rayraft.machine.wire.requests import (
     LATEST_RULES,
@@ -50,9 +51,6 @@ from rayraft.machine.wire.requests import (
 )
 from rayraft.raft.types import Entry, EntryKind
 from rayraft.util.annotations import signature_of
-
-if TYPE_CHECKING:
-    from rayraft.machine.typed import ActorClass
 
 STATE_DIGESTS_PER_REPLAY = 32  # each pass searches the segment of the log in which the previous pass found a difference
 QUERY_REPEATS = 10  # to recognize a query that samples, whose results cannot be compared

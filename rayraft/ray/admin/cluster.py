@@ -79,6 +79,7 @@ from rayraft.ray.machines.placement import Place
 from rayraft.ray.private import is_ray_client
 from rayraft.ray.session import connect_to_ray, remember_parent_ray_address
 from rayraft.ray.spec import NodeReport
+from rayraft.ray.typed import ClassOf
 from rayraft.replica.administration import PreferLeaders
 from rayraft.sharding.layout import check_group_name
 from rayraft.storage.backup import BackupHeader
@@ -88,7 +89,6 @@ from rayraft.versions import stored_with
 
 if TYPE_CHECKING:
     from rayraft.ray.sharding.object_cluster import ObjectCluster
-    from rayraft.ray.typed import ClassOf
 
 log = logging.getLogger("rayraft")
 SHUTDOWN_CATCH_UP_SECONDS = 5.0  # time for lagging nodes to catch up before shutdown

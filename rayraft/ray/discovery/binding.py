@@ -180,7 +180,7 @@ def _ask_nodes(actors: list[Any]) -> Ancestry | None:
 def _replies(actors: list[Any], method: str) -> Iterator[Any]:
     """Yield the actors' replies as they arrive. Uses futures, since Ray crashes if it shuts down during `ray.wait`."""
     calls = [getattr(actor, method).remote().future() for actor in actors]
-    with contextlib.suppress(futures.TimeoutError):
+    with contextlib.suppress(TimeoutError):
         for call in futures.as_completed(calls, IDENTIFY_TIMEOUT_SECONDS):
             if call.exception() is None and not isinstance(call.result(), Exception):
                 yield call.result()

@@ -2,7 +2,6 @@
 
 import contextlib
 from collections.abc import Collection, Iterable
-from concurrent.futures import TimeoutError as FutureTimeout  # not the built-in class before Python 3.11
 from concurrent.futures import as_completed
 from typing import Any
 
@@ -40,7 +39,7 @@ def query_process_exits(group: str, nodes: Iterable[NodeId], processes: Collecti
 def _collect_exit_statuses(calls: Iterable[Any], count: int, timeout_s: float) -> dict[str, bool]:
     """Collect replies until ``count`` processes have a known status or the timeout expires."""
     exited: dict[str, bool] = {}
-    with contextlib.suppress(FutureTimeout):
+    with contextlib.suppress(TimeoutError):
         for future in as_completed([question.future() for question in calls], timeout_s):
             if future.exception() is None:
                 exited |= {process: ended for process, ended in future.result().items() if ended is not None}

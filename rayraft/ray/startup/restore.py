@@ -10,7 +10,7 @@ from dataclasses import replace
 from datetime import datetime
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from rayraft.archive.options import Archive
 from rayraft.archive.restore_time import parse_restore_time
@@ -28,6 +28,7 @@ from rayraft.machine.pickling.bytecode import guarded_loads
 from rayraft.machine.pickling.state import has_store_state
 from rayraft.machine.sharding.by_key import check_reshardable
 from rayraft.raft.types import NodeId, SnapshotMeta
+from rayraft.ray import typed_handles
 from rayraft.ray.admin.actors import errors_by_node, format_node_reasons, gather
 from rayraft.ray.admin.archive import open_chain
 from rayraft.ray.admin.backup import local_backup
@@ -48,13 +49,10 @@ from rayraft.ray.startup.options import StartOptions, check_arguments
 from rayraft.ray.startup.predecessors import newest_predecessor_time, record_restore
 from rayraft.ray.startup.start import BackupToRestore, start_object
 from rayraft.ray.startup.stored_arguments import check_restored_arguments
+from rayraft.ray.typed import ClassOf
 from rayraft.storage.backup import BackupHeader, open_backup
 from rayraft.storage.guards.identity import cluster_creation_time, new_cluster_id, successor_time
 from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
-
-if TYPE_CHECKING:
-    from rayraft.ray import typed_handles
-    from rayraft.ray.typed import ClassOf
 
 log = logging.getLogger("rayraft")
 OptionsFor = Callable[[Any, Sequence[Any], Mapping[str, Any] | None], StartOptions]

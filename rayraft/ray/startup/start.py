@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, cast
+from typing import Any, Literal, NamedTuple, cast
 
 import msgspec
 
@@ -27,18 +27,15 @@ from rayraft.ray.startup.attempt import StartAttempt, retry_start
 from rayraft.ray.startup.options import StartOptions, check_arguments
 from rayraft.ray.startup.plan import directory_in_use_error, survey_when_ready
 from rayraft.ray.startup.resume_marker import clear_resuming
+from rayraft.ray.typed import ClassOf
 from rayraft.sharding.layout import ShardLayout
 from rayraft.sharding.startup import StartRequest, not_sharded_error
 from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
 
-if TYPE_CHECKING:
-    from rayraft.machine.typed import Instance
-    from rayraft.ray.typed import ClassOf
-
 
 @normalize_arguments
 @not_in_workflows
-def start(
+def start[Instance](
     machine: ClassOf[Instance],
     *,
     name: str,

@@ -57,7 +57,7 @@ def is_freezing() -> bool:
 def _freeze_survivors(phase: str, info: dict[str, int]) -> None:
     if phase == "stop" and info["generation"] >= (2 if IS_INCREMENTAL else 1):
         gc.freeze()
-    # Since Python 3.12, no collection interrupts C code, so an unpickled state may be young as a whole.
+    # No collection interrupts C code, so an unpickled state may be young as a whole.
     if phase == "start" and info["generation"] < 2 and gc.get_count()[0] > 10 * GC_THRESHOLD:
         gc.freeze()
 

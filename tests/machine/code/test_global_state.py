@@ -36,13 +36,12 @@ COUNTERS = {
     "closure": "def make():\n    last = 0\n    def take():\n        nonlocal last\n        last += 1\n"
     "        return last\n    return take\nnext_id = make()\n",
 }
-if not (3, 12) <= sys.version_info < (3, 14):  # these versions warn when it is pickled
-    COUNTERS["count"] = "import itertools\nids = itertools.count(1)\ndef next_id():\n    return next(ids)\n"
-    COUNTERS["method of count"] = (
-        "import itertools\n@dataclasses.dataclass\nclass Order:\n"
-        "    id: int = dataclasses.field(default_factory=itertools.count(1).__next__)\n"
-        "def next_id():\n    return Order().id\n"
-    )
+COUNTERS["count"] = "import itertools\nids = itertools.count(1)\ndef next_id():\n    return next(ids)\n"
+COUNTERS["method of count"] = (
+    "import itertools\n@dataclasses.dataclass\nclass Order:\n"
+    "    id: int = dataclasses.field(default_factory=itertools.count(1).__next__)\n"
+    "def next_id():\n    return Order().id\n"
+)
 FAILING_COMMAND = """
     @rayraft.command(atomic=True)
     def fail(self):

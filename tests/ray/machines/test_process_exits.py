@@ -7,7 +7,6 @@ from rayraft.ray.machines.process_exits import _collect_exit_statuses
 
 
 def test_collecting_process_exit_statuses_returns_partial_results_on_timeout() -> None:
-    """On Python 3.10, `as_completed` does not raise the built-in TimeoutError."""
     answered: Future[dict[str, bool]] = Future()
     answered.set_result({"a": True})
     calls = [SimpleNamespace(future=lambda: answered), SimpleNamespace(future=Future)]

@@ -16,7 +16,7 @@ from rayraft.machine.disk.tables import MISSING, StoredTable
 
 SCALAR_TYPES: Final = frozenset({type(None), bool, int, float, complex, str, bytes})
 _TYPE_OFFSET: Final = object.__basicsize__ - ctypes.sizeof(ctypes.c_void_p)  # the last field of an object's header
-# Since Python 3.13, an instance may hold only the values of its attributes, while its exact type has their names.
+# An instance may hold only the values of its attributes, while its exact type has their names.
 _INLINE_VALUES_FLAG: Final = 1 << 2
 _set_class: Final = vars(object)["__class__"].__set__
 _BUILT_IN_VIEWS: Final[tuple[type, ...]] = type({}.keys()), type({}.values()), type({}.items())
