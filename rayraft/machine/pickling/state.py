@@ -131,7 +131,7 @@ def state_attributes(state: Any) -> dict[str, Any] | None:
 
 
 def has_custom_state(cls: type) -> bool:
-    return hasattr(cls, "__setstate__") or cls.__getstate__ is not object.__getstate__
+    return hasattr(cls, "__setstate__") or cls.__getstate__ is not object.__getstate__  # type: ignore[comparison-overlap]
 
 
 # --- cached properties ------------------------------------------------------------------------------------------------

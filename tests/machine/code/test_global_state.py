@@ -1,6 +1,5 @@
 """Snapshots and upgrades keep the globals that commands change, and leave those of the process alone."""
 
-import sys
 from typing import Any
 
 import pytest
