@@ -3,7 +3,9 @@
 import ast
 import dis
 import inspect
+import sys
 import textwrap
+import types
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import cached_property, lru_cache
@@ -73,7 +75,16 @@ def assigned_attributes(code: CodeType) -> frozenset[str]:
 def used_globals(function: FunctionType) -> dict[str, Any]:
     """Return the module globals that a function refers to, sorted by name."""
     known, names = function.__globals__, cloudpickle_private.extract_code_globals(function.__code__)
-    return {name: known[name] for name in sorted(names) if name in known}
+    return {name: read_global(known, name) for name in sorted(names) if name in known}
+
+
+def read_global(namespace: dict[str, Any], name: str, default: Any = None) -> Any:
+    """Return a global as a function sees it. Until its first use, a ``lazy import`` binds only a placeholder."""
+    value = namespace.get(name, default)
+    if sys.version_info >= (3, 15) and type(value) is types.LazyImportType:
+        with suppress(Exception):  # the function gets this error too
+            value = namespace[name] = value.resolve()
+    return value
 
 
 def closure_values(function: FunctionType) -> dict[str, Any]:

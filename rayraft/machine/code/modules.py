@@ -47,7 +47,8 @@ MAX_TOTAL_SOURCE_CHARS = 8 << 20  # beyond this, the modules farthest from the c
 SITE_DIRECTORIES = {"site-packages", "dist-packages"}
 _LOGICAL_LINE_PATTERN = r"(?:[^\n\\;]|\\\n|\\)*"  # a line, including backslash continuations
 _IMPORT_STATEMENT_PATTERN = re.compile(
-    rf"(?:^|[:;])[ \t]*(?:from[ \t]+([.\w]+)[ \t]+import[ \t]*(\([^)]*\)|{_LOGICAL_LINE_PATTERN})"
+    r"(?:^|[:;])[ \t]*(?:lazy[ \t]+)?"
+    rf"(?:from[ \t]+([.\w]+)[ \t]+import[ \t]*(\([^)]*\)|{_LOGICAL_LINE_PATTERN})"
     rf"|import[ \t]+({_LOGICAL_LINE_PATTERN}))",
     re.MULTILINE,
 )

@@ -16,7 +16,12 @@ from typing import Any, NamedTuple
 
 from rayraft.errors import BadConfiguration
 from rayraft.machine.api.decorators import marked_methods
-from rayraft.machine.code.functions import functions_for_attribute, nested_code_objects, underlying_functions
+from rayraft.machine.code.functions import (
+    functions_for_attribute,
+    nested_code_objects,
+    read_global,
+    underlying_functions,
+)
 from rayraft.machine.code.modules import MAIN_MODULE, Overlay, is_user_module, modules_of_from_import
 from rayraft.machine.pickling import cloudpickle_private
 
@@ -39,6 +44,8 @@ class Variable(NamedTuple):
             with suppress(ValueError):
                 return self.holder.cell_contents
             return UNBOUND
+        if type(self.holder) is dict and not self.is_attributes:
+            return read_global(self.holder, self.name, UNBOUND)
         namespace = self.holder if type(self.holder) is dict else vars(self.holder)
         return namespace if self.is_attributes else namespace.get(self.name, UNBOUND)
 

@@ -6,6 +6,7 @@ pickle). It also installs `type_hints` and `iterators`.
 
 import io
 import sys
+import types
 import uuid
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
@@ -35,8 +36,15 @@ def _reduce_lru_cache(cached: Any) -> str | tuple[Any, ...]:
     return make_cached, (cached.__wrapped__, settings["maxsize"], settings["typed"])
 
 
+def _reduce_lazy_import(placeholder: Any) -> tuple[Any, ...]:
+    """A function's global that has not been used yet is stored as what it imports."""
+    return getitem, ((placeholder.resolve(),), 0)
+
+
 FUNCTOOLS_REDUCERS: dict[type, Any] = {type(lru_cache(_reduce_lru_cache)): _reduce_lru_cache}
 cloudpickle.Pickler.dispatch_table.update(FUNCTOOLS_REDUCERS)
+if sys.version_info >= (3, 15):
+    cloudpickle.Pickler.dispatch_table[types.LazyImportType] = _reduce_lazy_import
 register_type_hints()
 restore_itertools_pickling()
 
