@@ -7,8 +7,16 @@ To move a released module, add a row to `MOVED`. To move or rename one class or 
 The tables map stored names to current ones, relative to the package.
 """
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from importlib import import_module
 from typing import Any
+
+# The module of a script's classes in what the `multiprocessing` workers of rayraft 2.0 and earlier stored. Their
+# pickles load as they are, because `multiprocessing` makes this name an alias of ``__main__``.
+OLDER_WORKER_SCRIPT = "__mp_main__"
+_hashed_script_name = ContextVar("rayraft_hashed_script_name", default="__main__")
 
 # Modules that have moved as a whole. What they define is hashed under the stored name.
 MOVED = {
@@ -352,7 +360,19 @@ def stored_name(module: str, name: str) -> tuple[str, str]:
 def hashed_name(named: Any) -> str:
     """Return the text that stands for a class or function in a hash."""
     module, name = stored_name(named.__module__, named.__qualname__)
+    if module == "__main__":
+        module = _hashed_script_name.get()
     return f"{module}.{name}"
+
+
+@contextmanager
+def hashing_as_older_worker() -> Iterator[None]:
+    """Within this context, reproduce the hashes of a worker that did not rename its script."""
+    before = _hashed_script_name.set(OLDER_WORKER_SCRIPT)
+    try:
+        yield
+    finally:
+        _hashed_script_name.reset(before)
 
 
 def members_stored_in(package: str) -> dict[str, str]:

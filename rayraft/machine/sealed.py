@@ -14,11 +14,11 @@ from typing import Any
 import cloudpickle
 
 from rayraft.errors import ClassNotLoadable
-from rayraft.formats.stored_names import stored_name
+from rayraft.formats.stored_names import OLDER_WORKER_SCRIPT, stored_name
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.hashing.digest import digest_of, register_bytes_wrapper
-from rayraft.machine.wire.requests import COMPARISON_RULES
+from rayraft.machine.wire.requests import COMPARISON_RULES, RECOVERY_RULES
 
 # Standard library types, which every node has. They compare and add exactly as they do on the client.
 _STANDARD_TYPES = {
@@ -149,6 +149,8 @@ class _OutlineUnpickler(pickle.Unpickler):
             return _PURE_PATHS[name]
         if name == "scalar" and module.startswith("numpy."):
             return _numpy_scalar
+        if module == OLDER_WORKER_SCRIPT and not APPLY_CONTEXT.predates(RECOVERY_RULES):
+            module = "__main__"
         return stub_for_class(*stored_name(module, name))  # a value equals the one that an earlier version pickled
 
 
