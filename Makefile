@@ -1,6 +1,7 @@
 # Start with `make demo` and `make test`. Every target creates the virtual environment and installs what it needs.
 # Ray has no build for Python 3.15 yet. `.python-version` names the same version.
 PYTHON ?= python3.14
+NEXT_PYTHON ?= python3.15
 VENV ?= .venv
 # Extra pip requirements that pin versions: PINS='ray==2.54.0'.
 PINS ?=
@@ -8,8 +9,8 @@ BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 
 .PHONY: demo docs spec bench bench-quick chaos lint format clean .venv
-.PHONY: test test-long test-cluster test-shared-ray test-own-ray test-releases test-seeds test-slow
-.PHONY: test-range test-extras
+.PHONY: test test-long test-cluster test-shared-ray test-own-ray test-seeds test-slow
+.PHONY: test-range test-extras test-next test-without-ray
 .PHONY: soak soak-seeds soak-machines soak-slurm soak-chaos soak-bench
 # For `make chaos`: the duration, and the seed of the fault schedule (default: random).
 MINUTES ?= 5
@@ -22,6 +23,8 @@ CHECKSUM = $(firstword $(shell { test -e .git && git rev-parse HEAD \
 FROM ?= $(CHECKSUM)
 # For `make soak`: the first seed, which is new in every run unless SEED is set.
 SOAK_SEED := $(or $(SEED),$(shell date +%s))
+# Compiling the modules of all packages would double the time.
+PIP_INSTALL = $(BIN)/python -m pip install --quiet --no-compile --disable-pip-version-check
 PYTEST = $(BIN)/python -m pytest $(PYTEST_FLAGS)
 PARALLEL = -n $(WORKERS) --dist loadfile
 # The cluster tests that `make test` runs. `make test-cluster` runs the others.
@@ -39,15 +42,22 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .venv: $(STAMP)
 
-# Installs rayraft with the extras $(1). Compiling all of their modules would double the time.
+# Installs rayraft with the extras $(1).
 define install
 test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-$(BIN)/python -m pip install --quiet --no-compile --disable-pip-version-check -e '.[$(1)]' $(PINS)
+$(PIP_INSTALL) -e '.[$(1)]' $(PINS)
 touch $@
 endef
 
 $(STAMP): pyproject.toml
 	$(call install,dev)
+
+$(STAMP)-without-ray: pyproject.toml
+	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
+	$(BIN)/python -m tests.requirements > $(VENV)/requirements.txt
+	$(PIP_INSTALL) -r $(VENV)/requirements.txt
+	$(PIP_INSTALL) --no-deps -e .
+	touch $@
 
 $(STAMP)-%: pyproject.toml
 	$(call install,$*)
@@ -78,11 +88,13 @@ test-shared-ray: $(STAMP) $(STAMP)-applications
 test-own-ray: $(STAMP) $(STAMP)-applications
 	@$(CLUSTER_TESTS) -k 'not on_shared_ray'
 
-# Some samples hold bytecode, and run only with: make test-releases VENV=.venv-samples PYTHON=python3.11
-test-releases: $(STAMP)-test
-	$(PYTEST) -m 'not cluster' -n $(WORKERS) tests/releases tests/machine/hashing/test_digest_enums.py \
-		tests/replica/faults/test_divergence_enums.py tests/workflows/values/test_flow_enums.py
-	$(PYTEST) -m cluster tests/releases
+# The quick tests and the release samples on the next Python. Those that import Ray or rocksdict are skipped.
+test-next:
+	$(MAKE) --no-print-directory test-without-ray VENV=.venv-next PYTHON=$(NEXT_PYTHON)
+
+test-without-ray: $(STAMP)-without-ray
+	$(PYTEST) -m 'not long and not cluster' $(PARALLEL) -rfE --ignore=tests/releases
+	$(PYTEST) -m 'not cluster' -n $(WORKERS) -rfE tests/releases
 
 test-seeds: $(STAMP)
 	@echo 'To repeat this run: make test-seeds FROM=$(FROM)'
@@ -120,12 +132,12 @@ soak-bench: $(STAMP)
 lower_bounds = $(shell sed -n '/^$(1) = /,/^$(2) = /p' pyproject.toml \
 	| grep -oE '"[][a-z0-9-]+>=[0-9.]+' | sed -E 's/"|\[.*\]//g; s/>=/==/')
 
-# The oldest supported versions. Python 3.10 must be installed.
+# The oldest supported versions.
 # The last extras are installed separately, because DBOS needs a newer PyYAML than rayraft does.
 test-range:
-	$(MAKE) test VENV=.venv-oldest PYTHON=python3.10 PINS='$(call lower_bounds,dependencies,tls)'
+	$(MAKE) test VENV=.venv-oldest PINS='$(call lower_bounds,dependencies,tls)'
 	.venv-oldest/bin/python -m pytest $(PYTEST_FLAGS) tests/ray/durable/test_on_ray.py::test_a_synchronous_actor
-	$(MAKE) test-extras VENV=.venv-oldest PYTHON=python3.10 PINS='$(call lower_bounds,peers,notebooks)'
+	$(MAKE) test-extras VENV=.venv-oldest PINS='$(call lower_bounds,peers,notebooks)'
 
 # The tests of the extras' packages that `make test` leaves out.
 test-extras: $(STAMP)-test,plot,hdr,peers,notebooks
@@ -166,4 +178,4 @@ format: $(STAMP)
 	$(BIN)/ruff check --fix .
 
 clean:
-	rm -rf .venv .venv-samples .venv-oldest demo-out bench-out chaos-out site .pytest_cache .mypy_cache .ruff_cache
+	rm -rf .venv .venv-next .venv-oldest demo-out bench-out chaos-out site .pytest_cache .mypy_cache .ruff_cache

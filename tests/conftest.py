@@ -33,10 +33,8 @@ pytest_plugins = [
     "tests.soak",
     "tests.stalls",
     "tests.leaks",
-    "tests.without_ray",
+    "tests.node_failures" if find_spec("ray") else "tests.without_ray",
 ]
-if find_spec("ray") is not None:
-    pytest_plugins.append("tests.node_failures")
 
 # Each node is a process of its own, and starts half a second sooner with bytecode that is stored.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)

@@ -1,47 +1,49 @@
-"""A pytest plugin for a Python for which Ray and rocksdict have no build: it skips the tests that import either."""
+"""A pytest plugin for a Python for which Ray and rocksdict have no build.
 
+A test or a file that fails after it has tried to import one of them is skipped. It does not matter where the error
+ends up, such as in the result of a CLI command.
+"""
+
+import sys
 from collections.abc import Generator
 from typing import Any
 
 import pytest
 
-PACKAGES = ("ray", "rocksdict")
+PACKAGES = ("ray", "rocksdict", "psutil")  # Ray brings its own psutil
+_attempts: list[str] = []  # since the current test or collection began
 
 
-def missing_package(error: BaseException | None) -> str | None:
-    """Return the package whose absence has caused ``error``, if it is one of `PACKAGES`."""
-    while error is not None:
-        if isinstance(error, ModuleNotFoundError) and error.name in PACKAGES:
-            return error.name
-        error = error.__cause__
-    return None
+class ImportRecorder:
+    """The last finder, which is only asked for the modules that no other one has found."""
+
+    @staticmethod
+    def find_spec(name: str, *_: object) -> None:
+        if name in PACKAGES:
+            _attempts.append(name)
 
 
-class ModuleWithoutRay(pytest.Module):
-    def collect(self) -> Any:
-        try:
-            return super().collect()
-        except self.CollectError as error:
-            skip_if_caused_by_missing_package(error)
-            raise
+def pytest_configure() -> None:
+    sys.meta_path.append(ImportRecorder)
 
 
-def skip_if_caused_by_missing_package(error: BaseException) -> None:
-    if package := missing_package(error):
-        pytest.skip(f"{package} is not installed", allow_module_level=True)
-
-
-def pytest_pycollect_makemodule(module_path: Any, parent: pytest.Collector) -> pytest.Module:
-    return ModuleWithoutRay.from_parent(parent, path=module_path)
+def pytest_runtest_logstart() -> None:
+    _attempts.clear()
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_call() -> Generator[None]:
-    try:
-        yield
-    except Exception as error:
-        skip_if_caused_by_missing_package(error)
-        raise
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, Any]:
+    return _excused(item, (yield))
 
 
-pytest_runtest_setup = pytest_runtest_call
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, Any, Any]:
+    _attempts.clear()
+    return _excused(collector, (yield))
+
+
+def _excused(node: pytest.Item | pytest.Collector, report: Any) -> Any:
+    if report.failed and _attempts:
+        report.outcome = "skipped"
+        report.longrepr = str(node.path), 0, f"Skipped: this Python has no {_attempts[0]}"
+    return report

@@ -115,7 +115,7 @@ def _redirect_builtin(function: BuiltinFunctionType, wrap: Wrapper) -> None:
     fields = _BuiltinFields.from_address(id(function) + object.__basicsize__)
     expected_size = object.__basicsize__ + ctypes.sizeof(_BuiltinFields)
     if BuiltinFunctionType.__basicsize__ != expected_size or fields[1] != id(owner):
-        raise RuntimeError(f"rayraft needs CPython 3.10 to 3.14, but this is {sys.version}")
+        raise RuntimeError(f"rayraft needs CPython 3.14 or 3.15, but this is {sys.version}")
     old = _MethodDef.from_address(fields[0])
     new_function = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_void_p, ctypes.py_object, ctypes.py_object)
     copy_of = new_function(("PyCFunction_NewEx", ctypes.pythonapi))

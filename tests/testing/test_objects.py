@@ -17,7 +17,6 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-import ray
 
 import rayraft
 from rayraft.coordination.mailbox import Mailbox
@@ -163,6 +162,8 @@ def test_sandbox_restart_detects_a_lossy_snapshot_round_trip() -> None:
 
 
 def test_sandbox_runs_a_ray_actor_class(sandbox: Sandbox) -> None:
+    import ray
+
     @ray.remote
     class Counter:
         value = 0

@@ -2,11 +2,13 @@
 
 import gc
 import mmap
+import sys
 from collections.abc import Iterable
 from types import BuiltinFunctionType, FunctionType, ModuleType
 from typing import Any, BinaryIO
 
 from rayraft.machine.disk.rows import RowStore
+from rayraft.machine.pickling.arguments import PLAIN_TYPES
 from rayraft.machine.protocol import StateMachine
 
 _OUTSIDE_THE_STATE = (type, FunctionType, BuiltinFunctionType, ModuleType, RowStore)
@@ -28,6 +30,14 @@ class SetSearch:
         self._machine.save(stream)
 
 
+def _is_not_plain(value: Any) -> bool:
+    return type(value) not in PLAIN_TYPES
+
+
+# Python 3.15 does not track a frozenset of plain values, or the tuples around it.
+_may_hold_set = _is_not_plain if sys.version_info >= (3, 15) else gc.is_tracked
+
+
 def holds_set(roots: Iterable[Any]) -> bool:
     """Search the objects themselves, because a ``__getstate__`` may save a set as a list."""
     seen: set[int] = set()
@@ -38,5 +48,5 @@ def holds_set(roots: Iterable[Any]) -> bool:
             return True
         if id(value) not in seen and not issubclass(type(value), _OUTSIDE_THE_STATE):
             seen.add(id(value))
-            pending += filter(gc.is_tracked, gc.get_referents(value))
+            pending += filter(_may_hold_set, gc.get_referents(value))
     return False
