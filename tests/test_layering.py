@@ -17,9 +17,11 @@ ALWAYS = {"errors", "formats", "util", "versions"}
 # A reader of an earlier format belongs to the layer that it reads for. The rest of `formats/` is at the bottom.
 LAYER_OF_READER = {
     "formats.actor_handles": "machine",
+    "formats.foreign_code": "machine",
     "formats.initial_class": "ray",
     "formats.keyvalue_1": "machine",
     "formats.moves": "machine",
+    "formats.older_functions": "machine",
     "formats.reload_triggers": "machine",
     "formats.result_hashes": "machine",
     "formats.step_keys": "workflows",

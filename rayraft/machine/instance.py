@@ -115,7 +115,7 @@ class Instance:
 
     def load_packed_class(self, packed: bytes) -> LoadedClass:
         with current_rows(None):  # a DiskDict in a global variable or a default is not part of the state
-            loaded = load_class(packed, self.initial_class.cls)
+            loaded = load_class(packed)
         if not is_trusted(loaded.cls):
             redirect_sources()  # its migration runs before it becomes the current class
         is_initial = loaded.cls is self.initial_class.cls and not loaded.names.successors

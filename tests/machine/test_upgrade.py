@@ -14,7 +14,6 @@ from rayraft.errors import BadCall, ClassNotLoadable, UpgradeFailed
 from rayraft.machine import objects
 from rayraft.machine.api.decorators import command, query
 from rayraft.machine.calls import Raised, decode_results, encode_call, unwrap_result
-from rayraft.machine.code import classes
 from rayraft.machine.code.classes import PackedClass, load_class, pack_class, unpack_class
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.pickling.unpickling import loads_result
@@ -344,7 +343,7 @@ def test_packed_class_is_unaffected_by_later_edits_to_its_module(shop: Any) -> N
     """Its module was changed since, with the same names. Helpers and other classes of the module count as well."""
     packed = pack_class(shop(1, "?").Shop)
     shop(2, "!")
-    cls = load_class(packed, Purse).cls
+    cls = load_class(packed).cls
     machine = ObjectMachine(cls)
     item = cls.put.__globals__["Item"]("tea")
     machine._object.items.append(item)
@@ -365,7 +364,7 @@ def test_upgrade_converts_arguments_and_stored_values_to_the_new_classes(shop: A
 def test_results_and_errors_are_of_the_classes_that_the_caller_has_imported(shop: Any) -> None:
     packed = pack_class(shop(1, "?").Shop)
     caller = shop(2, "!")
-    cls = load_class(packed, Purse).cls
+    cls = load_class(packed).cls
     item = cls.put.__globals__["Item"]("tea")
     found, sold = loads_result(cloudpickle.dumps((item, cls.first.__globals__["Sold"].YES)))
     assert found == caller.Item("tea")
@@ -373,19 +372,6 @@ def test_results_and_errors_are_of_the_classes_that_the_caller_has_imported(shop
     error = Raised.of(cls.take.__globals__["OutOfStock"]("none")).error()
     assert type(error) is caller.OutOfStock
     assert str(error) == "none"
-
-
-def test_snapshot_from_another_python_version_loads_only_given_a_class_of_the_same_name(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    machine = full()
-    upgrade(machine, Wallet)
-    monkeypatch.setattr(classes, "PYTHON_VERSION", (3, 99))
-    with pytest.raises(ClassNotLoadable, match="sent by Python"):
-        twin(machine, founding=Purse)
-    again = twin(machine, founding=Wallet)  # what `start` gets with the new Python
-    assert ask(again, "count") == 12
-    assert again.version == 1
 
 
 def test_packing_an_unpicklable_class_raises_upgrade_failed() -> None:

@@ -8,6 +8,7 @@ from importlib import import_module
 import msgspec
 
 from rayraft.machine.calls import encode_call
+from rayraft.machine.pickling.unpickling import ShippedClasses
 from rayraft.sharding.operations import ShardCommand
 from tests.machine.shards import Shards
 from tests.releases.calls import HERE, PROGRAMS, commit
@@ -16,13 +17,15 @@ SAMPLE_NAME = "enum_moves-{python}.msgpack.xz"
 USERS = [f"user-{number}" for number in range(20)]
 
 
-def two_empty_shards() -> Shards:
+def two_empty_shards(*, is_from_other_python: bool = False) -> Shards:
     """Return the shards, which treat the program's classes as shipped with the object."""
     program = import_module("tickets")
     shards = Shards(program.Tickets, 2)
     shipped = {("tickets", name): cls for name, cls in vars(program).items() if isinstance(cls, type)}
+    names = ShippedClasses(shipped)
+    names.is_from_other_python = is_from_other_python
     for machine in shards.machines:
-        machine.mover.bind(machine._object, shipped)
+        machine.mover.bind(machine._object, names)
     return shards
 
 

@@ -13,6 +13,7 @@ import pytest
 
 import rayraft
 from rayraft.machine.calls import decode_results, unwrap_result
+from rayraft.machine.pickling.bytecode import guarded_loads
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.wire.requests import Status
 from rayraft.raft.repairs import decode_repair
@@ -25,12 +26,10 @@ from rayraft.storage.guards.identity import Identity, create_identity, read_iden
 from rayraft.storage.log.rocks_store import RocksLogStore
 from rayraft.storage.seeding import finish_seeding, seed_chunk
 from rayraft.storage.snapshot.file_store import FileSnapshotStore
-from tests.releases.bytecode import needs_python
 from tests.releases.calls import HERE, PROGRAMS, outcome_of, shown
 from tests.replica.support import Group, ask, result_of
 from tests.tarballs import extract
 
-BY_VALUE = ("Shop", "Diary")  # stored with their bytecode, which only one version of Python runs
 Founding = tuple[type, tuple[Any, ...], dict[str, Any]]
 
 
@@ -67,12 +66,8 @@ def samples(*, backups: bool = False) -> list[Any]:
     for path in sorted(HERE.glob("*/*.backup" if backups else "*/*.tar.xz")):
         beside = path.with_name(path.name.partition(".")[0] + ".json")
         sample = Sample(path, json.loads(beside.read_text()))
-        found.append(pytest.param(sample, id=str(sample), marks=_python(sample.found)))
+        found.append(pytest.param(sample, id=str(sample)))
     return found
-
-
-def _python(found: Mapping[str, Any]) -> list[pytest.MarkDecorator]:
-    return [needs_python(found["python"])] if found["class"] in BY_VALUE else []
 
 
 def settings_for(found: Mapping[str, Any]) -> rayraft.Settings | None:
@@ -221,5 +216,5 @@ def plant(backup: Path, data_dir: Path) -> Founding:
         seed_chunk(directory, meta, 0, file.read())
     finish_seeding(directory, identity, meta, None)
     seal(directory)
-    founding: Founding = cloudpickle.loads(header.machine)
+    founding: Founding = guarded_loads(header.machine)
     return founding

@@ -1,20 +1,19 @@
 """Stored argument classes still match their unedited script, and still refuse an edited one."""
 
-import lzma
 from pathlib import Path
 
 import pytest
 
 from rayraft.errors import BadCall
-from tests.machine.code.support import Client, Node, processes  # noqa: F401
+from tests.machine.code.support import Client, processes  # noqa: F401
 from tests.releases.argument_classes import FILE, SCRIPT, VALUES
-from tests.releases.bytecode import needs_python
+from tests.releases.script_node import node_with_script
 
 
-@needs_python((3, 11))
 @pytest.mark.parametrize("path", sorted(Path(__file__).parent.glob(f"*/{FILE}")), ids=lambda path: path.parent.name)
-def test_stored_classes_keep_their_definitions(path: Path) -> None:
-    client, node = Client(script=SCRIPT), Node(lzma.decompress(path.read_bytes()))
+def test_stored_classes_keep_their_definitions(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    client = Client(script=SCRIPT)
+    node = node_with_script(path, SCRIPT, monkeypatch)
     with pytest.raises(BadCall, match=r"\(in RATES\)"):
         node.run(Client(25, script=SCRIPT).call("add", "Ticket()"))
     assert node.run(client.call("add", "Ticket()")) == (10, 1)

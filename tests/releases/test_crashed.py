@@ -12,7 +12,6 @@ from ray.actor import ActorHandle
 
 import rayraft
 from rayraft.raft.types import EntryKind
-from tests.releases.bytecode import require_python
 from tests.releases.calls import HERE, shown
 from tests.releases.crashed import DIRECTORIES, FILE, SCRIPT
 from tests.releases.support import Disk
@@ -24,7 +23,6 @@ from tests.tarballs import extract
 def groups(request: pytest.FixtureRequest, tmp_path: Path) -> dict[str, Any]:
     """Unpack the sample into ``tmp_path``, and return what the release found in each group."""
     found = json.loads(request.param.with_suffix(".json").read_text())
-    require_python(found["python"])
     extract(request.param.read_bytes(), tmp_path, "fully_trusted")
     return found["groups"]
 

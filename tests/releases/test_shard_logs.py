@@ -10,7 +10,6 @@ import pytest
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.wire.requests import pack_calls
 from tests.machine.support import restored
-from tests.releases.bytecode import require_python
 from tests.releases.calls import HERE, PROGRAMS
 from tests.releases.shard_logs import SAMPLE_NAME, USERS
 from tests.sharding.test_startup import Store
@@ -22,7 +21,6 @@ def test_stored_object_keeps_its_manifest_and_keys(path: Path, source: str, monk
     monkeypatch.syspath_prepend(PROGRAMS / "wallets")
     cls, store = importlib.import_module("wallets").Wallets, Store(is_root=True)
     sample = msgspec.msgpack.decode(lzma.decompress(path.read_bytes()))
-    require_python(sample["python"])
     store.machines = [ObjectMachine(cls) if source == "log" else restored(cls, each) for each in sample["snapshots"]]
     for number, call in sample["log"] if source == "log" else ():
         store.machines[number].apply(pack_calls([call]))

@@ -182,10 +182,10 @@ def test_node_that_cannot_load_the_new_class_stops_and_recovers_on_restart(monke
     poor = group.followers()[0]
     load_class = instance.load_class
 
-    def load(packed: bytes, stand_in: type) -> Any:
+    def load(packed: bytes) -> Any:
         if turning and turning[-1] is poor:
             raise ClassNotLoadable("no such module")
-        return load_class(packed, stand_in)
+        return load_class(packed)
 
     turning: list[Replica] = []
     turn = Replica.turn

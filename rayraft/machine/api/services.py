@@ -139,7 +139,7 @@ class Services:
         self.time_zone = used.get("time_zone", "")
         self.generators.restore(used.get("generators", {}))
         self.initial_rows = used.get("initial_rows")
-        self.argument_classes.restore(used.get("classes"))
+        self.argument_classes.restore_from_snapshot(used.get("classes"))
         self.shard = Shard(used.get("shard", {}))
         return saved
 

@@ -84,6 +84,15 @@ class ArgumentClasses:
             self._store(Definition(*definition), cls)
         self._update_call_names()
 
+    def restore_from_snapshot(self, saved: list[tuple[tuple[Any, ...], type]] | None) -> None:
+        """Definitions are hashes of bytecode, so those that another version of Python has stored are replaced."""
+        classes = [cls for _, cls in saved or ()]
+        if any(DEFINITION_ATTRIBUTE not in vars(cls) and self._shipped.get(_name(cls)) is not cls for cls in classes):
+            for cls in (each for each in classes if DEFINITION_ATTRIBUTE in vars(each)):
+                type.__delattr__(cls, DEFINITION_ATTRIBUTE)
+            saved = [*zip(_definitions([*map(_as_pickled, classes)]), classes, strict=True)]
+        self.restore(saved)
+
     def collect(self, upgraded: Iterable[type] = ()) -> None:
         """Replace the stored classes with those in the state, and those that an upgrade has brought."""
         classes = [cls for cls in self._find_in_state() if self._shipped.get(_name(cls)) is None]

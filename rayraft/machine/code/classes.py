@@ -20,7 +20,6 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from types import ModuleType
 from typing import Any, NamedTuple
-from weakref import WeakKeyDictionary
 
 import msgspec
 
@@ -28,7 +27,7 @@ from rayraft.errors import ClassNotLoadable, UpgradeFailed
 from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.code.canonical import qualified_class_name
 from rayraft.machine.code.class_parts import is_by_value
-from rayraft.machine.code.fingerprint import is_same_definition, matches_source
+from rayraft.machine.code.fingerprint import matches_source
 from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.code.modules import (
     MAIN_MODULE,
@@ -41,11 +40,11 @@ from rayraft.machine.code.modules import (
     unpack_sources,
 )
 from rayraft.machine.pickling.by_value import class_copier, pickle_with_visitor, pickling_by_value
+from rayraft.machine.pickling.bytecode import stored_programs
 from rayraft.machine.pickling.unpicklable import unpicklable_member
 from rayraft.machine.pickling.unpickling import ClassMappingUnpickler, ShippedClasses
 
 PYTHON_VERSION = (sys.version_info.major, sys.version_info.minor)  # bytecode is specific to a Python version
-_BYTECODE_MARKER = b"CodeType"  # appears in every pickle that contains bytecode
 # Follows the sources attached to an initial class: their length and `_SOURCES_MAGIC`.
 _SOURCES_TRAILER = struct.Struct(">I8s")
 _SOURCES_MAGIC = b"rayraft\x01"
@@ -101,9 +100,6 @@ class LoadedClass:
     def using_stored_modules(self) -> AbstractContextManager[None]:
         """Return a context in which imports and pickles resolve to the class's stored modules."""
         return self.names.overlay.installed() if self.names.overlay is not None else nullcontext()
-
-
-_sources_by_class: WeakKeyDictionary[type, Sources] = WeakKeyDictionary()  # the sources shipped with each class
 
 
 # --- packing ----------------------------------------------------------------------------------------------------------
@@ -209,20 +205,16 @@ def unpack_class(packed: bytes) -> PackedClass:
     return unpacked
 
 
-def load_class(packed: bytes, stand_in: type) -> LoadedClass:
-    """Unpickle a packed class. If it needs another Python version, use the local class ``stand_in`` if it matches.
+def load_class(packed: bytes) -> LoadedClass:
+    """Unpickle a packed class.
 
     Raise ClassNotLoadable if this node cannot load it. Other nodes may succeed, so this node must not continue.
     """
     unpacked = unpack_class(packed)
-    pickles = [data for data in (unpacked.named, unpacked.pickle) if data]
-    fitting = tuple(data for data in pickles if unpacked.python == PYTHON_VERSION or _BYTECODE_MARKER not in data)
-    if fitting:
-        return replace(load_first_working_pickle(unpacked.name, fitting, unpacked.sources), values=unpacked.values)
-    scripts = unpack_sources(unpacked.sources).get(MAIN_MODULE), shipped_sources(stand_in).get(MAIN_MODULE)
-    if unpacked.name != qualified_class_name(stand_in) or not is_same_definition(stand_in.__name__, *scripts):
-        raise ClassNotLoadable(python_mismatch_message(unpacked.name, unpacked.python))
-    return LoadedClass(stand_in, values=unpacked.values)
+    pickles = tuple(data for data in (unpacked.named, unpacked.pickle) if data)
+    loaded = load_first_working_pickle(unpacked.name, pickles, unpacked.sources)
+    loaded.names.is_from_other_python = unpacked.python != PYTHON_VERSION
+    return replace(loaded, values=unpacked.values)
 
 
 @lru_cache(maxsize=4)  # some modules cannot be executed twice
@@ -245,23 +237,17 @@ def not_loadable_error(what: str, error: BaseException) -> ClassNotLoadable:
     )
 
 
-def python_mismatch_message(name: str, python: tuple[int, int]) -> str:
-    needed, here = (".".join(map(str, each)) for each in (python, PYTHON_VERSION))
-    return (
-        f"the class {name} was sent by Python {needed}, but this is Python {here}. A class from a script or notebook "
-        f"is stored as bytecode, which no other version can run. Start the group with Python {needed}, or pass the "
-        "unchanged class"
-    )
-
-
 def _unpickle_class(data: bytes, sources: Sources) -> LoadedClass:
     overlay = overlay_for_sources(sources)
     unpickler = ClassMappingUnpickler(io.BytesIO(data))
+    unpickler.class_sources = sources
     with overlay.installed():
         content = unpickler.load()
     cls, successors = content if type(content) is tuple else (content, {})
-    _sources_by_class[cls] = sources
-    return LoadedClass(cls, ShippedClasses(unpickler.created_classes, overlay, successors, unpickler.ambiguous_names))
+    stored_programs[cls] = sources
+    names = ShippedClasses(unpickler.created_classes, overlay, successors, unpickler.ambiguous_names)
+    names.has_code_from_program = unpickler.has_code_from_program
+    return LoadedClass(cls, names)
 
 
 def local_classes(cls: type, args: Any, kwargs: Any) -> ShippedClasses:
@@ -278,7 +264,7 @@ def local_classes(cls: type, args: Any, kwargs: Any) -> ShippedClasses:
 
 def shipped_sources(cls: type) -> Sources:
     """Return the sources that were shipped with a class loaded in this process."""
-    return _sources_by_class.get(cls, {})
+    return stored_programs.get(cls, {})
 
 
 # --- the initial class ------------------------------------------------------------------------------------------------
@@ -296,9 +282,13 @@ def load_initial_class(founding: bytes) -> tuple[type, Any, Any, ShippedClasses]
     sources = unpack_sources(attached.sources)
     overlay = overlay_for_sources(sources)
     overlay.install()
+    unpickler.class_sources = sources
     cls, args, kwargs = unpickler.load()
-    _sources_by_class[cls] = sources
-    return cls, args, kwargs, ShippedClasses(unpickler.created_classes, overlay)
+    stored_programs[cls] = sources
+    names = ShippedClasses(unpickler.created_classes, overlay)
+    names.is_from_other_python = attached.python != PYTHON_VERSION
+    names.has_code_from_program = unpickler.has_code_from_program
+    return cls, args, kwargs, names
 
 
 def attach_sources(founding: bytes, cls: type, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
@@ -329,9 +319,3 @@ def read_attached_sources(founding: bytes) -> AttachedSources | None:
     return msgspec.msgpack.decode(
         founding[-_SOURCES_TRAILER.size - length : -_SOURCES_TRAILER.size], type=AttachedSources
     )
-
-
-def is_python_compatible(founding: bytes) -> bool:
-    """Return whether this Python version can run an initial class. Bytecode is specific to one version."""
-    attached = read_attached_sources(founding)
-    return attached is None or attached.python == PYTHON_VERSION or _BYTECODE_MARKER not in founding

@@ -310,7 +310,6 @@ class _SourceHashes:
             if isinstance(node, (ast.Module, ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)):
                 node.body = [each for each in node.body if not _is_docstring(each)]
         self.hash = _hash(ast.dump(tree))
-        self._body = tree.body
         self._functions = {each.name: ast.dump(each) for each in tree.body if isinstance(each, ast.FunctionDef)}
         self._hash_variables(tree.body, prefix="")
 
@@ -337,29 +336,11 @@ class _SourceHashes:
         names = {node.id for node in ast.walk(statement) if isinstance(node, ast.Name)}
         return [self._functions[name] for name in sorted(names) if name in self._functions]
 
-    def hash_of(self, name: str) -> str:
-        """Return a hash of the statements that define ``name`` and everything that they use in the module."""
-        waiting, definitions = [name], dict[str, str]()
-        for each in waiting:  # grows during iteration
-            made_by = [statement for statement in self._body if each in _names_defined_by(statement)]
-            if each not in definitions:
-                definitions[each] = "".join(map(ast.dump, made_by))
-                nodes = [node for statement in made_by for node in ast.walk(statement)]
-                waiting += [node.id for node in nodes if isinstance(node, ast.Name)]
-        return _hash(sorted(definitions.items())) if definitions[name] else ""
-
 
 def _names_defined_by(statement: ast.stmt) -> set[str]:
     if isinstance(statement, (ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)):
         return {statement.name}
     return {node.id for node in ast.walk(statement) if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
-
-
-def is_same_definition(name: str, one: Source | None, other: Source | None) -> bool:
-    """Return whether two scripts define a class identically. Without source, as in a notebook, assume they do."""
-    if one is None or other is None:
-        return True
-    return _SourceHashes(one).hash_of(name) == _SourceHashes(other).hash_of(name)
 
 
 # --- loaded modules versus their files --------------------------------------------------------------------------------

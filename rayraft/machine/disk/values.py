@@ -17,7 +17,6 @@ from typing import Any
 
 import google_crc32c
 
-from rayraft.errors import ClassNotLoadable
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.code.modules import MAIN_MODULE, SITE_DIRECTORIES
 from rayraft.machine.hashing.content import content_digest
@@ -77,8 +76,6 @@ class _RecordPickler(SourcePickler):
 
 
 class _RecordUnpickler(GuardedUnpickler):
-    refusal = ClassNotLoadable  # the outcome of a command must not depend on the version of Python
-
     def __init__(self, data: bytes, classes: list[type], find: FindGlobal | None) -> None:
         super().__init__(io.BytesIO(data))
         self._classes, self._find = classes, find

@@ -6,7 +6,6 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, ClassVar, get_origin
 
-from rayraft.errors import ClassNotLoadable
 from rayraft.machine.code.canonical import set_class_state
 from rayraft.machine.code.class_parts import PickledClass, is_by_value
 from rayraft.machine.code.former_names import ModuleAndName
@@ -23,7 +22,6 @@ class ArgumentUnpickler(ClassMappingUnpickler):
     """
 
     records_imports = True
-    refusal = ClassNotLoadable
 
     def __init__(
         self,

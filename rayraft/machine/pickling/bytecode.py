@@ -1,42 +1,62 @@
 """Keep the bytecode of another minor version of Python, which can crash the interpreter, out of unpickled values.
 
-Stored pickles do not record their version, so `is_native` looks at the code itself. Foreign code is often not needed:
-it belongs to the definition of a class that the reader replaces with its own. So `GuardedUnpickler` first loads stubs
-in its place, and refuses the value only if a stub is called, or is still in use at the end.
+Older pickles do not record their version, so `is_native` looks at the code itself. `GuardedUnpickler` gives a function
+with foreign code the first of these that exists:
+
+1. The code of its stored source (`source_loader`).
+2. That of its namesake in the program that opens the data (`rayraft.formats.older_functions`).
+3. A placeholder, which keeps the stored code and raises when it is called (`rayraft.formats.foreign_code`).
 """
 
-import gc
 import io
 import opcode
 import pickle
 import re
 import sys
-import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import cache, partial
 from types import CodeType, FunctionType
-from typing import Any, Final, NamedTuple, NoReturn
+from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakKeyDictionary
 
-from rayraft.errors import RayraftError, Unreadable
+from rayraft.machine.code.modules import Sources
 from rayraft.machine.pickling import cloudpickle_private
+from rayraft.machine.pickling.generated_methods import DATACLASS_MARKERS, marker_class
+from rayraft.machine.pickling.source_loader import SourceLoader
+from rayraft.machine.pickling.stored_source import PLACEHOLDER_NAMES, is_placeholder
+
+if TYPE_CHECKING:  # only a process that meets foreign code imports it
+    from rayraft.formats.older_functions import Supplier
 
 CLOUDPICKLE_MARKER: Final = b"cloudpickle"  # appears in every pickle that contains code, or a class by value
-# The arguments of `CodeType`. Python 3.11 has added two, and has moved none of these.
-_ARGUMENT_COUNT: Final = 18 if sys.version_info >= (3, 11) else 16
-_POSITIONAL, _KEYWORD_ONLY, _BYTECODE, _CONSTANTS, _NAMES, _VARIABLES, _NAME = 0, 2, 6, 7, 8, 9, 11
-_OUTLINE_ATTRIBUTE: Final = "__rayraft_outline__"
+_ARGUMENT_COUNT, _BYTECODE, _CONSTANTS, _NAMES = 18, 6, 7, 8  # of the arguments of `CodeType`
+_GUARDED_HELPERS: Final = "_builtin_type", "_make_function", "_function_setstate", "_class_setstate"
+stored_programs: Final[WeakKeyDictionary[type, Sources]] = WeakKeyDictionary()  # each loaded class of the group
+
+
+class _OpeningProgram:
+    """On a node, the (class, args, kwargs) that were passed to `start`. They are loaded only if code is missing."""
+
+    def __init__(self) -> None:
+        self.pickled = b""
+        self._loaded: dict[bytes, Any] = {}
+
+    def load(self) -> Any:
+        if self.pickled not in self._loaded:
+            self._loaded[self.pickled] = ()  # it may have foreign code itself
+            with suppress(Exception):  # it may need modules that the stored ones hide
+                self._loaded[self.pickled] = guarded_loads(self.pickled)
+        return self._loaded[self.pickled]
+
+
+OPENING_PROGRAM: Final = _OpeningProgram()
 
 
 def is_native(arguments: Sequence[Any]) -> bool:
-    """Return whether this version of Python can have compiled the code with these arguments for `CodeType`.
-
-    This is exact for all pairs of versions from 3.10 to 3.14, except that 3.11 and 3.12 number most opcodes alike.
-    A short function that reads no global or attribute can be valid in both.
-    """
+    """Return whether this version of Python can have compiled the code with these arguments for `CodeType`."""
     if len(arguments) != _ARGUMENT_COUNT:
         return False
-    if sys.version_info < (3, 11):
-        return True
     bytecode = arguments[_BYTECODE]
     if not any(bytecode):  # the code of an extension's function has no instructions
         return True
@@ -46,89 +66,35 @@ def is_native(arguments: Sequence[Any]) -> bool:
 @cache
 def _instructions_pattern() -> re.Pattern[bytes]:
     """Match this version's instructions: an opcode, an argument, and the zeroed cache entries of that opcode."""
-    entries = vars(opcode)["_inline_cache_entries"]  # a list before Python 3.13
+    entries = vars(opcode)["_inline_cache_entries"]
     by_size: dict[int, bytes] = {}
     for name, number in opcode.opmap.items():
         if 0 < number < 256:  # the others are a cache entry, and what only the compiler uses
-            size = entries[number] if isinstance(entries, list) else entries.get(name, 0)
+            size = entries.get(name, 0)
             by_size[size] = by_size.get(size, b"") + b"\\x%02x" % number
     choices = [b"[%b].\\x00{%d}" % (numbers, 2 * size) for size, numbers in sorted(by_size.items())]
     return re.compile(b"(?s)(?:%b)*" % b"|".join(choices))
 
 
-class CodeOutline(NamedTuple):
-    """What every version of Python derives alike from a function's source."""
-
-    parameters: tuple[str, ...]
-    names: frozenset[str]  # of globals and attributes, including those in nested functions and comprehensions
-
-
-class _ForeignCode:
-    """Stands for a code object that is not built."""
-
-    def __init__(self, arguments: Sequence[Any]) -> None:
-        self.__name__ = arguments[_NAME]
-        self.outline = _outline(arguments)
-
-
-def _outline(arguments: Sequence[Any]) -> CodeOutline:
-    nested = [outline.names for outline in map(_outline_of_constant, arguments[_CONSTANTS]) if outline is not None]
-    parameters = arguments[_VARIABLES][: arguments[_POSITIONAL] + arguments[_KEYWORD_ONLY]]
-    return CodeOutline(parameters, frozenset(arguments[_NAMES]).union(*nested))
-
-
-def _outline_of_constant(constant: Any) -> CodeOutline | None:
-    if type(constant) is CodeType:
-        _, arguments = cloudpickle_private.code_reduce(constant)
-        return _outline(arguments)
-    return constant.outline if type(constant) is _ForeignCode else None
-
-
-def function_outline(function: Any) -> CodeOutline | None:
-    """Return the outline of a function, or of the one that a stub stands for. Return None for another object."""
-    if type(function) is not FunctionType:
-        return None
-    stored = vars(function).get(_OUTLINE_ATTRIBUTE)
-    return _outline_of_constant(function.__code__) if stored is None else CodeOutline(*stored)
-
-
-def _describe_refusal(name: str) -> str:
-    here = f"{sys.version_info.major}.{sys.version_info.minor}"
-    return (
-        f"the stored data contains {name} as the bytecode of another version of Python, which Python {here} cannot "
-        "run. The data is intact. Open it with the version that wrote it, and store it again as plain data, or with "
-        "its functions and classes in a module instead of a script"
-    )
-
-
-def _make_stub(refusal: type[RayraftError], message: str) -> Any:
-    def stub(*args: Any, **kwargs: Any) -> NoReturn:
-        raise refusal(message)
-
-    return stub
-
-
-_STUB_CODE: Final = _make_stub(Unreadable, "").__code__
-
-
-def name_function_stub(stub: FunctionType, state: tuple[Any, dict[str, Any]]) -> None:
-    """Take only the names from a function's pickled state."""
-    stub.__module__, stub.__qualname__ = state[1]["__module__"], state[1]["__qualname__"]
-
-
 class _CodeBuilder:
-    """Replaces `CodeType` in one pickle. ``stubs`` refers to all that stands for foreign code and functions."""
+    """Replaces `CodeType`, and cloudpickle's helpers that use its results, in one pickle."""
 
-    def __init__(self, refusal: type[RayraftError]) -> None:
-        self.refusal = refusal
-        self.stubs: list[weakref.ref[Any]] = []
+    def __init__(self, sources: Sources | None, program: Iterable[Any]) -> None:
+        self._sources, self._program = sources, program
+        self._source_loader = SourceLoader(is_placeholder)
+        self.supplier: Supplier | None = None  # once there is foreign code
 
-    def __call__(self, *arguments: Any) -> Any:
-        if is_native(arguments) and _ForeignCode not in map(type, arguments[_CONSTANTS]):
+    def __call__(self, *arguments: Any) -> CodeType:
+        has_placeholder = any(type(each) is CodeType and is_placeholder(each) for each in arguments[_CONSTANTS])
+        if is_native(arguments) and not has_placeholder and arguments[_NAMES][:2] != PLACEHOLDER_NAMES:
             return CodeType(*arguments)
-        code = _ForeignCode(arguments)
-        self.stubs.append(weakref.ref(code))
-        return code
+        from rayraft.formats.foreign_code import make_placeholder
+        from rayraft.formats.older_functions import Supplier
+
+        self.supplier = self.supplier or Supplier(
+            self._sources or {}, self._program, stored_programs, OPENING_PROGRAM.load
+        )
+        return make_placeholder(arguments, is_in_group_class=self._sources is not None)
 
     # A pickle may also refer to the type without calling it, as in an annotation.
     def __instancecheck__(self, instance: Any) -> bool:
@@ -140,85 +106,76 @@ class _CodeBuilder:
     def builtin_type(self, original: Callable[[str], Any], name: str) -> Any:
         return self if name == "CodeType" else original(name)
 
-    def make_function(self, original: Callable[..., Any], code: Any, *rest: Any) -> Any:
-        if type(code) is not _ForeignCode:
-            return original(code, *rest)
-        stub = self.add_stub(code.__name__)
-        setattr(stub, _OUTLINE_ATTRIBUTE, tuple(code.outline))
-        return stub
-
-    def add_stub(self, name: str) -> Any:
-        stub = _make_stub(self.refusal, _describe_refusal(name))
-        stub.__name__ = stub.__qualname__ = name
-        self.stubs.append(weakref.ref(stub))
-        return stub
-
     def set_function_state(self, original: Callable[..., Any], function: FunctionType, state: Any) -> None:
-        if function.__code__ is _STUB_CODE:
-            name_function_stub(function, state)
-            return
         variables = state[1]["__globals__"]
         variables.update({name: CodeType for name, value in variables.items() if value is self})
         original(function, state)
+        if self.supplier is not None and is_placeholder(function.__code__):
+            self.supplier.supply(function)
 
-    def stub_in_use(self) -> str:
-        """Return the name of a stub that still exists, or an empty string."""
-        for generation in range(3):  # only a class that nothing needs, or a refusal, takes a collection
-            if all(reference() is None for reference in self.stubs):
-                return ""
-            gc.collect(generation)
-        stubs = [stub for reference in self.stubs if (stub := reference()) is not None]
-        return str(getattr(stubs[0], "__qualname__", stubs[0].__name__)) if stubs else ""
+    def set_class_state(self, original: Callable[..., Any], cls: type, state: Any) -> Any:
+        if self.supplier is not None:
+            from rayraft.formats.older_classes import add_current_attributes
 
+            add_current_attributes(cls, state[0])
+        return original(cls, state)
 
-_GUARDED_HELPERS: Final[dict[str, Callable[..., Any]]] = {
-    "_builtin_type": _CodeBuilder.builtin_type,
-    "_make_function": _CodeBuilder.make_function,
-    "_function_setstate": _CodeBuilder.set_function_state,
-}
+    def guard(self, name: str, helper: Any) -> Any:
+        """Return what to call in place of cloudpickle's ``helper`` of this name."""
+        if name == "_builtin_type":
+            return partial(self.builtin_type, helper)
+        if name == "_function_setstate":
+            helper = partial(self.set_function_state, helper)
+        if name == "_class_setstate":
+            helper = partial(self.set_class_state, helper)
+        return self._source_loader.wrap(name, helper)
 
 
 class GuardedUnpickler(pickle.Unpickler):
-    """Raises ``refusal`` for a value that needs foreign bytecode. Every unpickler of stored data derives from it."""
+    """Never builds foreign bytecode. Every unpickler of stored data derives from it.
 
-    refusal: type[RayraftError] = Unreadable
+    Before loading, set ``program`` to further functions and classes in which to look for namesakes. If the pickle is a
+    group's class, set ``class_sources`` to the sources that were stored with it.
+    """
+
+    program: Iterable[Any] = ()
+    class_sources: Sources | None = None
     _builder: _CodeBuilder | None = None
 
     @property
     def has_foreign_code(self) -> bool:
-        return self._builder is not None and bool(self._builder.stubs)
+        return self._builder is not None and self._builder.supplier is not None
 
-    def load(self) -> Any:
-        value = super().load()
-        self.check_code()
-        return value
+    @property
+    def has_code_from_program(self) -> bool:
+        """Whether a loaded function runs code that the next program to open the data may define differently."""
+        supplier = None if self._builder is None else self._builder.supplier
+        return supplier is not None and supplier.has_used_program
 
     def find_class(self, module: str, name: str) -> Any:
+        if name == "ForwardRef" and module == "typing":  # its module until Python 3.13
+            from rayraft.formats.older_classes import OlderForwardRef
+
+            return OlderForwardRef
         try:
             found = super().find_class(module, name)
         except AttributeError:
-            if self._builder is None or not self._builder.stubs or module not in sys.stdlib_module_names:
+            if module == "dataclasses" and name in DATACLASS_MARKERS:
+                return marker_class(name)
+            if not (self.has_foreign_code and module in sys.stdlib_module_names):
                 raise
-            return self._builder.add_stub(name)  # such as a method that only that version gives to dataclasses
+            from rayraft.formats.foreign_code import missing_name_placeholder
+
+            return missing_name_placeholder(name)
         is_helper = name in _GUARDED_HELPERS and "cloudpickle" in module  # Ray has a copy of that library
         return self._guard_helper(name, found) if is_helper else found
 
     def _guard_helper(self, name: str, original: Callable[..., Any]) -> Any:
         if self._builder is None:
-            self._builder = _CodeBuilder(self.refusal)
-        return partial(_GUARDED_HELPERS[name], self._builder, original)
-
-    def check_code(self) -> None:
-        """Raise ``refusal`` if the loaded value, which the caller must hold, contains foreign code."""
-        if self.has_foreign_code and (name := self._stub_in_use()):
-            raise self.refusal(_describe_refusal(name))
-
-    def _stub_in_use(self) -> str:
-        assert self._builder is not None
-        self.memo.clear()
-        return self._builder.stub_in_use()
+            self._builder = _CodeBuilder(self.class_sources, self.program)
+        return self._builder.guard(name, original)
 
 
 def guarded_loads(data: bytes) -> Any:
-    """Unpickle stored data like `pickle.loads`. Raise Unreadable if it needs foreign bytecode."""
+    """Unpickle stored data like `pickle.loads`, without building foreign bytecode."""
     return GuardedUnpickler(io.BytesIO(data)).load()

@@ -19,7 +19,6 @@ from rayraft.errors import Unreadable
 from rayraft.machine.code.former_names import ModuleAndName, classes_by_former_name
 from rayraft.machine.code.modules import MAIN_MODULE
 from rayraft.machine.pickling.by_value import pickle_with_visitor
-from rayraft.machine.pickling.bytecode import name_function_stub
 from rayraft.machine.pickling.unpickling import ClassMappingUnpickler, Skeleton
 from rayraft.machine.pickling.yielding_reader import contains_bytes
 from rayraft.machine.sealed import PickleOutline, Sealed, stub_for_class
@@ -175,6 +174,11 @@ def _make_function_stub(*_: Any) -> Callable[..., NoReturn]:
 _STUB_CODE: Final = _make_function_stub().__code__
 
 
+def _name_function_stub(stub: FunctionType, state: tuple[Any, dict[str, Any]]) -> None:
+    """Take only the names from a function's pickled state."""
+    stub.__module__, stub.__qualname__ = state[1]["__module__"], state[1]["__qualname__"]
+
+
 def _import_module(name: str) -> Any:
     with suppress(Exception):
         return importlib.import_module(name)
@@ -192,10 +196,12 @@ class _StubbingUnpickler(ClassMappingUnpickler):
             case "_make_function":
                 return _make_function_stub
             case "_function_setstate":
-                return name_function_stub
+                return _name_function_stub
             case "subimport":
                 return _import_module
-            case "_make_skeleton_class" | "_make_skeleton_enum" | "_class_setstate":
+            case "_class_setstate":
+                return self._set_class_state
+            case "_make_skeleton_class" | "_make_skeleton_enum":
                 return super().find_class("cloudpickle.cloudpickle", name)
         if (module, name) == _NESTED_LOADERS[0]:
             return load_with_stubs

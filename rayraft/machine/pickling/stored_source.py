@@ -20,6 +20,13 @@ from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.source_text import SourceText, compile_source, find_nested_source, find_source
 from rayraft.util.locks import new_rlock
 
+PLACEHOLDER_NAMES = "__import__", "refuse_foreign_code"  # the first that the code of a placeholder uses
+
+
+def is_placeholder(code: CodeType) -> bool:
+    """Return whether code stands for that of another version of Python (`rayraft.formats.foreign_code`)."""
+    return code.co_names[:2] == PLACEHOLDER_NAMES
+
 
 class _ByIdentity[T]:
     """A weak mapping from code objects. Those of two files can be equal, so it compares their IDs."""
@@ -58,6 +65,10 @@ class SourcePickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     def _function_getnewargs(self, function: FunctionType) -> tuple[Any, ...]:
         code, *rest = super()._function_getnewargs(function)
+        if is_placeholder(code):
+            from rayraft.formats.foreign_code import describe
+
+            return describe(code), *rest
         if (pickled := _pickled_forms.get(code)) is None:
             outer = _outer_sources.get(code)
             source = find_source(code, function.__globals__) if outer is None else find_nested_source(code, outer)

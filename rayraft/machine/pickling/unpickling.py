@@ -18,15 +18,13 @@ sets its attributes. Classes can be compared only after the second step, when in
 a result whose class turns out to have an existing copy is loaded a second time, with that copy.
 Neither step runs for the classes in a prefix (`class_prefix`) that the receiver already knows.
 
-The methods of a substituted class are dropped, so its instances also load if another version of Python has pickled
-them (`bytecode`).
+The methods of a substituted class are dropped, whichever version of Python has pickled them (`bytecode`).
 """
 
 import io
 import pickle
 import re
 import sys
-import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
@@ -34,16 +32,17 @@ from functools import partial
 from operator import is_
 from typing import Any, BinaryIO, NamedTuple, cast, get_origin
 
-from rayraft.errors import ClassNotLoadable, RayraftError, Unreadable
+from rayraft.errors import RayraftError, Unreadable
 from rayraft.formats.actor_handles import legacy_builtin_type
 from rayraft.machine.code.canonical import canonicalize, is_in_use, is_live_in_dry_run, is_original, set_class_state
+from rayraft.machine.code.class_parts import DEFINITION_ATTRIBUTE
 from rayraft.machine.code.former_names import ModuleAndName, classes_by_former_name, former_names, moved_class_hint
 from rayraft.machine.code.modules import MAIN_MODULE, Overlay
 from rayraft.machine.code.purpose import Purpose
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.buffer_streams import Part, PartStream
 from rayraft.machine.pickling.by_value import original_class
-from rayraft.machine.pickling.bytecode import CLOUDPICKLE_MARKER, GuardedUnpickler, function_outline
+from rayraft.machine.pickling.bytecode import CLOUDPICKLE_MARKER, GuardedUnpickler
 from rayraft.machine.pickling.class_prefix import EXPORTS_MODULE, body_pickle, exports_pickle, prefix_of
 from rayraft.machine.pickling.external_objects import Foreign, open_if_possible
 from rayraft.machine.pickling.fidelity.fallback import load_with_fallback
@@ -76,6 +75,8 @@ class ShippedClasses(dict[ModuleAndName, type]):
     """
 
     by_class_id: Mapping[str, type] = {}  # stored classes that save `CallUnpickler` from building those with these IDs
+    is_from_other_python = False  # whether another minor version has stored the group's class
+    has_code_from_program = False  # as in `GuardedUnpickler`
     known_exports: Callable[[bytes], Sequence[Any] | None] | None = None  # the stored classes for a call's prefix
 
     def __init__(
@@ -347,37 +348,14 @@ class ClassMappingUnpickler(GuardedUnpickler):
 
     def load(self) -> Any:
         try:
-            value = self._load_value()
-        except Exception:
-            if self.has_foreign_code:
-                self._untrack_created_classes()
-            raise
+            return self._load_value()
         finally:
             # The memo and the stack hold this object's methods, and the garbage collector cannot see that cycle in
             # every version of Python. Reinitializing clears both, which would otherwise keep the value alive forever.
             super().__init__(_EMPTY_STREAM)
-        self.check_code()
-        return value
 
     def _load_value(self) -> Any:
         return pickle.Unpickler.load(self)
-
-    def _stub_in_use(self) -> str:
-        """Let go of the created classes meanwhile, because only the dropped methods may have needed some of them."""
-        by_name: Mapping[ModuleAndName, type] = weakref.WeakValueDictionary(self.created_classes.items())
-        created = [*map(weakref.ref, self.all_created_classes)]
-        self.created_classes, self.all_created_classes = {}, []
-        name = super()._stub_in_use()
-        self.created_classes = dict(by_name)
-        self.all_created_classes = [cls for reference in created if (cls := reference()) is not None]
-        if name:
-            self._untrack_created_classes()
-        return name
-
-    def _untrack_created_classes(self) -> None:
-        """Keep later loads from reusing classes whose methods may be stubs."""
-        for cls in self.all_created_classes:
-            cloudpickle_private.redirect_tracked_classes(cls, None)
 
     def find_class(self, module: str, name: str) -> Any:
         if module == EXPORTS_MODULE:
@@ -389,7 +367,7 @@ class ClassMappingUnpickler(GuardedUnpickler):
                 case "_make_skeleton_enum":
                     return self._make_enum
                 case "_class_setstate":
-                    return self._set_class_state
+                    return self._guard_helper(name, self._complete_class)
                 case "_builtin_type":
                     return self._guard_helper(name, legacy_builtin_type)
                 case "subimport" if self.records_imports:
@@ -418,6 +396,11 @@ class ClassMappingUnpickler(GuardedUnpickler):
         self._incomplete[id(made)] = skeleton.name
         return made
 
+    def _complete_class(self, cls: type, state: Any) -> type:
+        if self.has_foreign_code:  # a definition is a hash of bytecode, so `ArgumentClasses` computes it again
+            state[0].pop(DEFINITION_ATTRIBUTE, None)
+        return self._set_class_state(cls, state)
+
     def _set_class_state(self, cls: type, state: Any) -> type:
         if (name := self._incomplete.pop(id(cls), None)) is None:  # a substituted class is already complete
             return cls
@@ -435,7 +418,6 @@ class _StateUnpickler(ClassMappingUnpickler):
     """Unpickles a state on a node. Rebuilds a script class if the node's copy derives from another copy of its base."""
 
     records_imports = True
-    refusal = ClassNotLoadable
 
     def _create_class(self, skeleton: Skeleton) -> Any:
         if (known := cloudpickle_private.tracked_class(skeleton.class_id)) is not None:
@@ -568,7 +550,14 @@ def _class_structure(cls: type, has_fields: bool) -> Any:
 
 def _portable_class_structure(cls: type) -> Any:
     """Like `_class_structure`, but the same in every version of Python, each of which generates other methods."""
-    return _names_in_class(cls), _declared_fields(cls) or function_outline(vars(cls).get("__init__"))
+    return _names_in_class(cls), _declared_fields(cls) or _constructor_outline(cls)
+
+
+def _constructor_outline(cls: type) -> Any:
+    from rayraft.formats.foreign_code import describe
+
+    code = getattr(vars(cls).get("__init__"), "__code__", None)
+    return None if code is None else describe(code).outline()._replace(constants=frozenset())
 
 
 def _declared_fields(cls: type) -> list[str]:

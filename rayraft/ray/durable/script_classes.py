@@ -125,6 +125,7 @@ class ScriptUnpickler(ClassMappingUnpickler):
         super().__init__(stream, lambda name: substitutes.get(name) or classes.find_renamed(*name))
         self._classes = classes
         self._actor = actor
+        self.program = (type(actor),)
 
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) == (__name__, load_script_class.__name__):

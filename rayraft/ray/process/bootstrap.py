@@ -21,6 +21,7 @@ from rayraft.archive.urls import download_bucket
 from rayraft.errors import (
     WrongDirectory,
 )
+from rayraft.machine.pickling.bytecode import OPENING_PROGRAM
 from rayraft.machine.pickling.recursion import with_deep_stack
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.types import Entry, NodeId, SnapshotMeta
@@ -154,7 +155,10 @@ class Bootstrap:
 
     def offer_class(self, given: bytes) -> None:
         """Let the class passed to `start` or `restore` load the state, in case the stored class cannot."""
+        OPENING_PROGRAM.pickled = given
         if self._machine is not None:
+            if self._machine.instance.loaded_class.names.is_from_other_python:  # it may need the caller's code
+                self._machine = make_blank_machine(self._disk.spec.machine)
             self._machine.snapshots.given_class = lambda: given
 
     def planted(self, meta: SnapshotMeta, seed: ArchiveSeed | Entry | None = None) -> NodeReport:

@@ -12,6 +12,7 @@ from rayraft.errors import (
     DiskFull,
 )
 from rayraft.formats.initial_class import guess_initial_class
+from rayraft.machine.pickling.bytecode import OPENING_PROGRAM
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.machines.disk_survey import read_locations, write_locations
 from rayraft.ray.machines.placement import Place
@@ -27,7 +28,6 @@ from rayraft.ray.startup.initial_class import (
     founding_machine,
     make_blank_machine,
     record_upgrade_on_disk,
-    resolve_stored_class,
     store_initial_class,
 )
 from rayraft.storage.guards.identity import (
@@ -120,21 +120,17 @@ class NodeDisk:
 
     def load_machine(self, identity: Identity) -> NodeMachine:
         """Return a blank machine of the class that the log started with, regardless of the class passed to `start`."""
-        directory, unloadable_reason = self.spec.directory, ""
+        directory = self.spec.directory
+        OPENING_PROGRAM.pickled = OPENING_PROGRAM.pickled or self.spec.machine
         founding = founding_machine(directory)
-        if founding is not None:
-            founding, unloadable_reason = resolve_stored_class(founding, self.spec.machine)
-        else:
+        if founding is None:
             founding, same = guess_initial_class(self.spec.machine, identity)
             if same and identity.founding is not None:
                 founding = store_initial_class(directory, founding)
                 self.identity = record_initial_class(directory, structs.replace(identity.founding, kept=True))
         upgraded = (self.path / INITIAL_CLASS_FILE).exists()
         self.spec = replace(self.spec, machine=founding, keep_class=upgraded)
-        machine = make_blank_machine(founding)
-        if unloadable_reason:
-            machine.serve_only_upgraded(unloadable_reason)
-        return machine
+        return make_blank_machine(founding)
 
     def record_upgrade(self) -> None:
         """Record that the group's class may differ from its initial class from now on."""

@@ -262,7 +262,7 @@ class NodeService:
         self._check_memory_for_upgrade(0)
 
         def between_turns(replica: Replica) -> NewAttributes | UnpicklableAttributes:
-            loaded = load_class(packed, machine.cls)
+            loaded = load_class(packed)
             rules = replica.log_time.shared_rules()
             return new_attributes(machine.live_object(), loaded, self._disk.spec.machine, rules)
 

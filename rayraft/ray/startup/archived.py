@@ -39,7 +39,6 @@ from rayraft.ray.machines.survey_tasks import set_disk_aside_remotely
 from rayraft.ray.spec import ArchiveSeed
 from rayraft.ray.startup.attempt import ArchiveClaimLost
 from rayraft.ray.startup.facts import StoppedGroup
-from rayraft.ray.startup.initial_class import class_to_restore
 from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.startup.plan import survey_disks
 from rayraft.ray.startup.predecessors import newest_predecessor_time, record_restore
@@ -169,7 +168,7 @@ def _set_aside(options: StartOptions, stale: list[Disk], disks: DiskSurvey) -> D
 
 def _with_archived_class(options: StartOptions, chain: Chain, point: RestorePoint) -> StartOptions:
     """Return options that start from the archived initial class. `start` then upgrades it as after a restart."""
-    initial_class = class_to_restore(chain.content(point.base.class_name), options.spec_template.machine)
+    initial_class = chain.content(point.base.class_name)
     seed_key = "" if is_shard(options.name) else options.ancestors[0]  # the one that the archived log ran with
     return options.with_template(machine=initial_class, keep_class=point.machine_version > 0, seed_key=seed_key)
 

@@ -18,17 +18,15 @@ from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.code.classes import (
     PYTHON_VERSION,
     attach_sources,
-    is_python_compatible,
     load_initial_class,
     pack_initial_class,
-    python_mismatch_message,
     read_attached_sources,
     shipped_sources,
     unpack_class,
     with_attached_sources,
 )
-from rayraft.machine.code.fingerprint import Code, PartHashes, code_digest, fingerprint_class, is_same_definition
-from rayraft.machine.code.modules import MAIN_MODULE, legacy_keyvalue_sources, unpack_sources
+from rayraft.machine.code.fingerprint import Code, PartHashes, code_digest, fingerprint_class
+from rayraft.machine.code.modules import MAIN_MODULE, legacy_keyvalue_sources
 from rayraft.machine.disk.rows import CURRENT
 from rayraft.machine.instance import describe_constructor_error
 from rayraft.machine.objects import ObjectMachine
@@ -64,17 +62,6 @@ class NodeMachine(ObjectMachine):
         CURRENT.rows = self.rows
         return self._object
 
-    def serve_only_upgraded(self, reason: str) -> None:
-        """Reject all calls with ``reason`` until an upgrade is applied.
-
-        Use this when the initial class cannot run here, which is harmless if the log starts after an upgrade.
-        """
-
-        def refuse(*_: object) -> bytes:
-            raise ClassNotLoadable(reason)
-
-        vars(self).update(apply=refuse, query=refuse)
-
     def code(self, modules: Collection[str]) -> Code:
         """Return the fingerprint of the class as it was written. ``modules`` lists the caller's own modules.
 
@@ -82,6 +69,9 @@ class NodeMachine(ObjectMachine):
         """
         cls, script_code = self.cls, self._script_code
         code = fingerprint_class(cls, modules, shipped_sources(cls))
+        if self.instance.loaded_class.names.has_code_from_program:
+            # No comparison across versions shows every edit. An upgrade stores the code that later commands run.
+            code.parts["its version of Python"] = "", ""
         if script_code is None or script_code[0] is not cls:
             return code
         original = script_code[1]
@@ -99,9 +89,6 @@ class NodeMachine(ObjectMachine):
     def _bind_class(self) -> None:
         super()._bind_class()
         self._remember_script_code()
-        if self.version:
-            vars(self).pop("apply", None)
-            vars(self).pop("query", None)
         if (overlay := self.instance.loaded_class.names.overlay) is not None:
             overlay.install()
 
@@ -132,28 +119,6 @@ def make_blank_machine(founding: bytes) -> NodeMachine:
 def is_built_in(name: str) -> bool:
     """Return whether a module or qualified class name is that of a built-in class, which always starts empty."""
     return name.startswith("rayraft.machine.")
-
-
-def resolve_stored_class(stored: bytes, given: bytes | None) -> tuple[bytes, str]:
-    """Return the initial class to run for a disk, an archive or a backup that holds the class ``stored``.
-
-    That is the stored class with its stored source, unless it is bytecode for another Python version. In that case,
-    return the result of `substitute_initial_class`, or raise ClassNotLoadable if no class is ``given``.
-    """
-    attached = read_attached_sources(stored)
-    if attached is None or is_python_compatible(stored):
-        return stored, ""
-    if given is None:
-        raise ClassNotLoadable(python_mismatch_message("of this object", attached.python))
-    return substitute_initial_class(stored, given)
-
-
-def class_to_restore(stored: bytes, given: bytes | None) -> bytes:
-    """Like `resolve_stored_class`, but raise ClassNotLoadable instead of returning an unusable substitute."""
-    founding, reason = resolve_stored_class(stored, given)
-    if reason:
-        raise ClassNotLoadable(reason)
-    return founding
 
 
 # --- storage ----------------------------------------------------------------------------------------------------------
@@ -221,25 +186,6 @@ def founding_machine(directory: str) -> bytes | None:
             )
         return founding
     return None
-
-
-def substitute_initial_class(stored: bytes, given: bytes) -> tuple[bytes, str]:
-    """Substitute the class passed to `start` for an initial class compiled for a different Python version.
-
-    Also return the reason why the substitute must not be used. The reason is empty if both classes have the same
-    source, or if there is no source to compare, as in a notebook.
-    """
-    cls, *_ = cloudpickle.loads(given)
-    old, new = read_attached_sources(stored), read_attached_sources(attach_module_sources(given))
-    assert old is not None
-    assert new is not None
-    sources, script = unpack_sources(old.sources), unpack_sources(new.sources).get(MAIN_MODULE)
-    reason = (
-        ""
-        if is_same_definition(cls.__name__, sources.pop(MAIN_MODULE, None), script)
-        else python_mismatch_message(cls.__name__, old.python)
-    )
-    return with_attached_sources(given, sources | ({MAIN_MODULE: script} if script is not None else {})), reason
 
 
 # --- identifying the initial class ------------------------------------------------------------------------------------

@@ -44,7 +44,7 @@ from rayraft.ray.sharding.cluster import check_routes, check_shard_count
 from rayraft.ray.sharding.object_cluster import find_object
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.startup.archived import is_sharded_archive, offer_class
-from rayraft.ray.startup.initial_class import class_to_restore, is_built_in, open_initial_class
+from rayraft.ray.startup.initial_class import is_built_in, open_initial_class
 from rayraft.ray.startup.options import StartOptions, check_arguments
 from rayraft.ray.startup.predecessors import newest_predecessor_time, record_restore
 from rayraft.ray.startup.start import BackupToRestore, start_object
@@ -145,7 +145,7 @@ def _archived_class(url: str, time: float | None) -> bytes:
 def _options_for_stored_class(stored: bytes, options_for: OptionsFor) -> StartOptions:
     """Return options for the class of a backup or an archive, without replacing the caller's own modules."""
     with restoring_overlay():
-        cls, _, _, names = open_initial_class(class_to_restore(stored, None))
+        cls, _, _, names = open_initial_class(stored)
         options = options_for(cls, (), None)
     if names.overlay is not None:
         packages = {name.partition(".")[0] for name in names.overlay.sources} - {MAIN_MODULE}
@@ -158,7 +158,7 @@ def _options_for_backup(
     header: BackupHeader, path: Path, given: StartOptions | None, options_for: OptionsFor
 ) -> StartOptions:
     """Return options that run the backup's own code, and then upgrade to the ``given`` class."""
-    stored = class_to_restore(header.machine, given.spec_template.machine if given else None)
+    stored = header.machine
     # The built-in classes read the states of all their earlier versions, and the oldest backups have no source.
     is_plain_disk_store = given is not None and issubclass(given.cls, DiskKeyValue) and has_store_state(given.cls)
     reads_state = is_built_in(header.machine_name) and (given is None or is_plain_disk_store)

@@ -4,7 +4,6 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from rayraft.errors import BadConfiguration, ClassNotLoadable, NoQuorum
-from rayraft.machine.code.classes import is_python_compatible
 from rayraft.machine.code.initial_arguments import PlainArguments, changed_parameters, plain_arguments
 from rayraft.machine.code.modules import restoring_overlay
 from rayraft.ray.admin.actors import error_message, result_of
@@ -47,7 +46,7 @@ def _ask_for_changes(
 
 def check_restored_arguments(founding: bytes, cls: type, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
     """Raise BadConfiguration if the initial class ``founding`` of a backup or an archive has other arguments."""
-    if not (args or kwargs) or not is_python_compatible(founding):
+    if not (args or kwargs):
         return
     try:
         with restoring_overlay():

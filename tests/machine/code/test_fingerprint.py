@@ -104,7 +104,7 @@ def test_code_digest_is_unchanged_by_pickling_the_class() -> None:
     known = code_digest(cls)
     assert known
     assert code_digest(cloudpickle.loads(cloudpickle.dumps(cls))) == known
-    assert code_digest(load_class(pack_class(cls), cls).cls) == known
+    assert code_digest(load_class(pack_class(cls)).cls) == known
 
 
 @pytest.mark.long

@@ -134,7 +134,7 @@ def stocked(cls: type) -> ObjectMachine:
 
 def found(machine: ObjectMachine, new: type) -> NewAttributes:
     founding = cloudpickle.dumps((machine.cls, (), {}))
-    return new_attributes(machine._object, load_class(pack_class(new), machine.cls), founding)
+    return new_attributes(machine._object, load_class(pack_class(new)), founding)
 
 
 @pytest.mark.parametrize(

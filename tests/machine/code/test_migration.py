@@ -3,20 +3,17 @@
 They get a value if it is obvious, or are reported.
 """
 
-import io
 from collections import deque
 from functools import cached_property
 from typing import Any
 
 import cloudpickle
-import msgspec
 import pytest
 from sortedcontainers import SortedList
 
 from rayraft.errors import UpgradeFailed
 from rayraft.machine.api.decorators import command
-from rayraft.machine.code import classes
-from rayraft.machine.code.classes import load_class, pack_class, unpack_class, with_new_attribute_values
+from rayraft.machine.code.classes import load_class, pack_class, with_new_attribute_values
 from rayraft.machine.code.migration import NO_NEW_ATTRIBUTES, generate_migration_hook, new_attributes
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from tests.machine.support import run
@@ -73,7 +70,7 @@ MACHINE = cloudpickle.dumps((Till, (9,), {}))
 
 
 def found(cls: type) -> Any:
-    return new_attributes(Till(), load_class(pack_class(cls), Till), MACHINE)
+    return new_attributes(Till(), load_class(pack_class(cls)), MACHINE)
 
 
 def test_upgrade_adds_new_attributes_that_have_simple_initial_values() -> None:
@@ -97,20 +94,6 @@ def test_upgrade_adds_new_attributes_that_have_simple_initial_values() -> None:
         "last": deque(maxlen=3),
         "pair": (1, None),
     }
-
-
-def test_node_on_another_python_version_also_adds_the_new_attributes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It cannot run the bytecode, and takes the class that `start` was given."""
-    packed = unpack_class(with_new_attribute_values(pack_class(Plain), found(Plain).values))
-    of_a_script = msgspec.structs.replace(packed, named=b"").encode()
-    stream = io.BytesIO()
-    ObjectMachine(Till).save(stream)
-    stream.seek(0)
-    monkeypatch.setattr(classes, "PYTHON_VERSION", (3, 99))
-    machine = ObjectMachine(Plain)
-    machine.restore(stream)
-    run(machine, UPGRADE_COMMAND, 0, of_a_script)
-    assert run(machine, "look")["limit"] == 9
 
 
 def test_computed_attributes_are_reported_with_a_generated_migration_hook() -> None:
@@ -184,7 +167,7 @@ def test_renamed_default_in_the_class_body_is_refused() -> None:
     old = Before()
     old.total = 7
     with pytest.raises(UpgradeFailed, match="adds amount, while the stored object has total"):
-        new_attributes(old, load_class(pack_class(After), Till), MACHINE)
+        new_attributes(old, load_class(pack_class(After)), MACHINE)
 
 
 def test_attribute_may_be_added_beside_overwritten_defaults_and_cached_properties() -> None:
@@ -197,7 +180,7 @@ def test_attribute_may_be_added_beside_overwritten_defaults_and_cached_propertie
 
     old = Till()
     vars(old).update(visits=3, size=2)
-    assert "names" in new_attributes(old, load_class(pack_class(Extended), Till), MACHINE).plain
+    assert "names" in new_attributes(old, load_class(pack_class(Extended)), MACHINE).plain
 
 
 def test_attribute_may_be_removed_if_none_is_added() -> None:

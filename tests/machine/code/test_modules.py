@@ -28,7 +28,6 @@ from rayraft.machine.code.modules import (
     unpack_sources,
 )
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
-from tests.machine.purses import Purse
 from tests.machine.support import ask, run
 
 LEDGER = '''
@@ -198,7 +197,7 @@ def test_loading_an_upgrade_does_not_replace_imported_modules(project: Project) 
     packed = pack_class(old)
     project.edit("bank/later.py", "7", "700")
     new = project.ledger()
-    loaded = load_class(packed, Purse)
+    loaded = load_class(packed)
     assert loaded.cls not in (old, new)
     assert importlib.import_module("bank").Ledger is new, "imports find what they found"
     assert (loaded.cls().late(), new().late()) == (700, 700)

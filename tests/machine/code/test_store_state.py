@@ -98,7 +98,7 @@ def machine(monkeypatch: pytest.MonkeyPatch) -> ObjectMachine:
     founding = cloudpickle.dumps((Stored, (), {}))
 
     def ask_node(cluster: Any, node: int, method: str, packed: bytes) -> Any:
-        found = new_attributes(machine.instance.obj, load_class(packed, machine.cls), founding)
+        found = new_attributes(machine.instance.obj, load_class(packed), founding)
         for cls, constructor in CONSTRUCTORS.items():  # loading a class in the driver's process removes its source
             monkeypatch.setattr(cls, "__init__", constructor)
         return found
@@ -241,7 +241,7 @@ def test_upgrade_in_an_earlier_log_replays_with_the_inherited_state(
 
 
 def test_upgrade_waits_for_an_absent_member_that_may_run_the_previous_release() -> None:
-    loaded = load_class(pack_class(WithTuple), Stored)
+    loaded = load_class(pack_class(WithTuple))
     with pytest.raises(rayraft.UpgradeFailed, match="absent members"):
         new_attributes(Stored(), loaded, cloudpickle.dumps((Stored, (), {})), WHOLE_STATE_RULES - 1)
 

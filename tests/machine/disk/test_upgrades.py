@@ -124,7 +124,7 @@ class WithClassAttribute(Lists):
 def test_upgrade_adds_a_new_disk_dict_attribute_without_a_migration_hook() -> None:
     machine = on_engine(Lists)
     packed = unpack_class(pack_class(WithIndex))
-    found = new_attributes(machine._object, load_class(packed.encode(), Lists), cloudpickle.dumps((Lists, (), {})))
+    found = new_attributes(machine._object, load_class(packed.encode()), cloudpickle.dumps((Lists, (), {})))
     assert (found.plain, found.others) == ({"index": "DiskDict({})"}, ())
     run(machine, UPGRADE_COMMAND, 0, msgspec.structs.replace(packed, values=found.values).encode())
     assert run(restarted(machine, Lists), "content")["index"] == ("DiskDict", {})

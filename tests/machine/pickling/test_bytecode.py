@@ -9,6 +9,7 @@ import shutil
 import subprocess
 import sys
 import types
+import weakref
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -18,14 +19,14 @@ import pytest
 
 import rayraft
 from rayraft.errors import ClassNotLoadable, Unreadable
+from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.code.argument_classes import ArgumentClasses, PickleOrigin
 from rayraft.machine.code.functions import nested_code_objects
 from rayraft.machine.disk.values import HASH_BYTES, decode_record
 from rayraft.machine.objects import ObjectMachine
-from rayraft.machine.pickling import cloudpickle_private
+from rayraft.machine.pickling import bytecode, cloudpickle_private
 from rayraft.machine.pickling.arguments import pickle_value
 from rayraft.machine.pickling.bytecode import guarded_loads, is_native
-from rayraft.machine.pickling.external_objects import Foreign, ForeignClass, foreign_reducer
 from rayraft.machine.pickling.fidelity.fallback import load_with_fallback
 from rayraft.machine.pickling.portable import THIS_PYTHON
 from rayraft.machine.pickling.unpickling import ResultUnpickler, ShippedClasses, loads, loads_call, loads_result
@@ -33,13 +34,11 @@ from rayraft.machine.sealed import Sealed, same
 from rayraft.ray.durable.script_classes import ScriptClasses, ScriptUnpickler, load_script_class
 from rayraft.workflows.values.classes import Classes
 from tests.machine.pickling.test_portable import find_interpreter
-from tests.machine.support import ask, restored
+from tests.machine.support import ask, restored, saved
 
 REFUSAL = "bytecode of another version of Python"
-# A call has no fallback unpickler, which a dataclass from a later version needs.
-FROM_EARLIER_VERSIONS = pytest.mark.parametrize("minor", range(10, THIS_PYTHON[1]), indirect=True)
 SCRIPT = """
-import dataclasses, enum, typing
+import collections, dataclasses, enum, typing
 
 def loud(text):
     return text.upper()
@@ -84,6 +83,12 @@ class Lazy:
     def __getattr__(self, name):
         return getattr(self.values, name)
 
+STEP = 2
+
+def counts(start):
+    first, second = collections.defaultdict(lambda: 0), collections.defaultdict(lambda: 1)
+    return first, second, lambda number: sum(each + start + STEP for each in [number])
+
 def instances():
     return [Job("a"), {Key(1)}, Point(1, 2), Color.RED, Cart([1])]
 """
@@ -94,6 +99,7 @@ function = lambda text: text.strip()
 values = {
     "instances": instances(),
     "job": Job("a"),
+    "counts": counts(3),
     "function": function,
     "code": function.__code__,
     "method": Job("a").shout,
@@ -141,6 +147,8 @@ def script(monkeypatch: pytest.MonkeyPatch) -> Any:
     """The same script, running in this process."""
     module = types.ModuleType("__main__")
     monkeypatch.setitem(sys.modules, "__main__", module)
+    monkeypatch.setattr(bytecode, "stored_programs", {})  # those of other tests
+    monkeypatch.setattr(cloudpickle.cloudpickle, "_DYNAMIC_CLASS_TRACKER_BY_ID", weakref.WeakValueDictionary())
     monkeypatch.setattr(ResultUnpickler, "_local_classes", {})
     monkeypatch.setattr(cloudpickle_private, "tracked_classes", list)  # hides the classes of other tests
     define(module, SCRIPT)
@@ -181,10 +189,7 @@ def test_code_of_another_version_is_foreign(minor: int, tmp_path: Path) -> None:
     codes = output_of(minor, COMPILER, tmp_path)
     accepted = [arguments for arguments in codes if is_native(arguments)]
     assert len(codes) > 1000
-    if {minor, THIS_PYTHON[1]} == {11, 12}:
-        assert len(accepted) < len(codes) / 5
-    else:
-        assert not accepted
+    assert not accepted
 
 
 def test_own_function_that_uses_the_type_of_code_gets_the_real_one(script: Any) -> None:
@@ -218,11 +223,35 @@ def test_class_that_only_replaced_methods_use_is_not_needed(stored: Any, script:
     assert loads_result(stored["job"]) == script.Job("a")
 
 
-@pytest.mark.parametrize("name", ["function", "code", "method", "shared function", "fallback"])
-def test_value_that_needs_foreign_code_is_unreadable(name: str, stored: Any, script: Any) -> None:
-    for _ in range(2):
-        with pytest.raises(Unreadable, match=REFUSAL):
-            loads_result(stored[name])
+def test_function_gets_the_code_of_its_namesake(stored: Any, script: Any) -> None:
+    assert loads_result(stored["method"])() == "AA"
+    assert loads_result(stored["shared function"])[1]("a") == "A"
+    counts = loads_result(stored["counts"])
+    assert (counts[0]["new"], counts[1]["new"], counts[2](1)) == (0, 1, 6)
+
+
+def test_edited_function_is_used_but_an_edited_lambda_is_not(stored: Any, script: Any) -> None:
+    define(script, SCRIPT.replace("text.upper()", "text + END").replace("lambda: 1", "lambda: 2") + "END = '!'")
+    assert loads_result(stored["shared function"])[1]("a") == "a!"
+    with pytest.raises(Unreadable, match=REFUSAL):
+        loads_result(stored["counts"])[1]["new"]
+
+
+def test_value_that_nothing_supplies_fails_only_when_it_is_called(stored: Any, script: Any) -> None:
+    lazy, function = loads_result(stored["fallback"])
+    assert lazy.get("a") == 1
+    with pytest.raises(Unreadable, match=r"<lambda> was stored as .* under rayraft 2\.0\.0 and the old Python"):
+        function(" a ")
+    with pytest.raises(Unreadable, match=REFUSAL):
+        exec(loads_result(stored["code"]))
+
+
+@pytest.mark.parametrize("dumps", [pickle_value, cloudpickle.dumps])
+def test_function_keeps_its_variables_until_a_program_supplies_it(dumps: Any, stored: Any, script: Any) -> None:
+    del script.counts
+    again = dumps(loads_result(stored["counts"]))
+    define(script, SCRIPT.replace("STEP = 2", "STEP = 100"))
+    assert loads_result(again)[2](1) == 6
 
 
 @pytest.mark.parametrize(
@@ -234,10 +263,10 @@ def test_value_that_needs_foreign_code_is_unreadable(name: str, stored: Any, scr
         "class Cart:\n def __init__(self, items): self.lines = [str(item) for item in items]",
     ],
 )
-def test_instance_is_unreadable_until_the_script_has_its_class(edit: str, stored: Any, script: Any) -> None:
+def test_instance_keeps_its_stored_class_until_the_script_has_it(edit: str, stored: Any, script: Any) -> None:
     define(script, edit)
-    with pytest.raises(Unreadable, match=REFUSAL):
-        loads_result(stored["instances"])
+    job, _, point, _, cart = loads_result(stored["instances"])
+    assert (repr(job), repr(point), cart.items) == ("Job(name='a', tags=[])", "Point(x=1, y=2)", ["1"])
     define(script, SCRIPT)
     assert loads_result(stored["instances"]) == script.instances()
 
@@ -248,15 +277,9 @@ def test_store_returns_and_compares_sealed_values(stored: Any, script: Any) -> N
         machine.instance.obj.put(name, Sealed(stored[name]))
     assert ask(machine, "get", "job").shout() == "AA"
     with pytest.raises(Unreadable, match=REFUSAL):
-        ask(machine, "get", "function")
+        ask(machine, "get", "function")("a")
+    assert [key for key, _ in ask(machine, "scan")] == ["function", "job"]
     assert same(Sealed(stored["job"]), Sealed(pickle_value(script.Job("a"))))
-
-
-def test_external_object_with_foreign_code_is_unreadable(stored: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rayraft.machine.pickling.external_objects._foreign_classes", {})
-    foreign_reducer(Shelf, ForeignClass("a shelf", "its name", bytes))
-    with pytest.raises(Unreadable, match="a shelf from a different Ray cluster"):
-        Foreign("Shelf", b"key", stored["function"]).open()
 
 
 # --- nodes ------------------------------------------------------------------------------------------------------------
@@ -266,7 +289,6 @@ def test_state_gets_the_classes_of_the_group(stored: Any, script: Any) -> None:
     assert loads(stored["state"], shipped(script, "Job")) == {"items": [script.Job("a")]}
 
 
-@FROM_EARLIER_VERSIONS
 def test_calls_get_the_classes_of_the_group(stored: Any, script: Any) -> None:
     names = shipped(script, "Job")
     assert loads_call(stored["call"], names) == ("add", (script.Job("a"),), {})
@@ -275,34 +297,33 @@ def test_calls_get_the_classes_of_the_group(stored: Any, script: Any) -> None:
     assert classes.loads(stored["call"], PickleOrigin.STORED_DATA) == ("add", (script.Job("a"),), {})
 
 
-@pytest.mark.parametrize("name", ["state", "state with function"])
-def test_snapshot_that_needs_foreign_code_stops_the_node(name: str, stored: Any) -> None:
-    with pytest.raises(ClassNotLoadable, match=REFUSAL):
-        restored(Shelf, stored[name])
+def test_snapshot_keeps_a_function_that_nothing_supplies(stored: Any, script: Any) -> None:
+    machine = restored(Shelf, saved(restored(Shelf, stored["state with function"])))
+    with pytest.raises(Unreadable, match=REFUSAL):
+        machine.instance.obj.items[0]("a")
 
 
-@FROM_EARLIER_VERSIONS
-@pytest.mark.parametrize("name", ["call", "call with function"])
-def test_logged_or_scheduled_call_that_needs_foreign_code_stops_the_node(name: str, stored: Any) -> None:
+def test_command_that_has_run_before_stops_the_node_without_its_code(
+    stored: Any, script: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _, (function,), _ = loads_call(stored["call with function"], ShippedClasses())
+    monkeypatch.setattr(APPLY_CONTEXT, "services", object())
+    monkeypatch.setattr(APPLY_CONTEXT, "rules", 5)
     with pytest.raises(ClassNotLoadable, match=REFUSAL):
-        loads_call(stored[name], ShippedClasses())
-    for origin in (PickleOrigin.COMMAND, PickleOrigin.STORED_DATA):
-        classes = ArgumentClasses()
-        with pytest.raises(ClassNotLoadable, match=REFUSAL):
-            classes.loads(stored[name], origin)
-        assert not classes.classes()
+        function("a")
 
 
 @pytest.mark.parametrize("classes", [[], [Shelf]])
-def test_disk_value_that_needs_foreign_code_stops_the_node(classes: list[type], stored: Any) -> None:
-    with pytest.raises(ClassNotLoadable, match=REFUSAL):
-        decode_record(bytes(HASH_BYTES) + b"p" + stored["function"], classes)
+def test_disk_value_that_nothing_supplies_fails_when_it_is_called(classes: list[type], stored: Any) -> None:
+    function = decode_record(bytes(HASH_BYTES) + b"p" + stored["function"], classes)
+    with pytest.raises(Unreadable, match=REFUSAL):
+        function("a")
 
 
 # --- durable actors and workflows -------------------------------------------------------------------------------------
 
 
-def test_durable_state_gets_the_classes_of_the_script_or_is_unreadable(stored: Any, script: Any) -> None:
+def test_durable_state_gets_the_classes_of_the_script(stored: Any, script: Any) -> None:
     classes = ScriptClasses({"Job": cloudpickle.dumps(script.Job)})
 
     def load(name: str) -> Any:
@@ -311,10 +332,10 @@ def test_durable_state_gets_the_classes_of_the_script_or_is_unreadable(stored: A
 
     assert load("state") == {"items": [script.Job("a")]}
     with pytest.raises(Unreadable, match=REFUSAL):
-        load("state with function")
+        load("state with function")["items"][0]("a")
     for load_class in (load_script_class, ScriptClasses({}).load_own):
         with pytest.raises(Unreadable, match=REFUSAL):
-            load_class("Gone", "Gone", "id", stored["function"])
+            load_class("Gone", "Gone", "id", stored["function"])("a")
 
 
 def test_workflow_gets_its_own_classes_but_no_foreign_code(stored: Any, script: Any) -> None:
@@ -323,4 +344,4 @@ def test_workflow_gets_its_own_classes_but_no_foreign_code(stored: Any, script: 
     assert classes.loads(stored["job"]) == script.Job("a")
     for load in (classes.loads, Classes().loads, Classes().load_code, guarded_loads):
         with pytest.raises(Unreadable, match=REFUSAL):
-            load(stored["function"])
+            load(stored["function"])("a")

@@ -5,12 +5,9 @@ import sys
 from pathlib import Path
 from typing import Any
 
-import cloudpickle
 import pytest
 
 import rayraft
-from rayraft.machine.code import classes
-from rayraft.ray.startup.initial_class import class_to_restore
 
 METERS = """
 import rayraft
@@ -50,11 +47,3 @@ def test_restore_runs_the_stored_code_and_migrates_to_a_given_class(
         copy = rayraft.restore(path, cls, name=name, nodes=1, data_dir=tmp_path / name, supervise=False)
         assert copy.meters() == (7, units)
     assert sys.modules.pop("stored_track") is new
-
-
-def test_bytecode_of_another_python_is_refused_before_it_is_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
-    with monkeypatch.context() as patch:
-        patch.setattr(classes, "PYTHON_VERSION", (3, 2))
-        stored = classes.with_attached_sources(cloudpickle.dumps((lambda: None, (), {})), {})
-    with pytest.raises(rayraft.ClassNotLoadable, match=r"Python 3\.2"):
-        class_to_restore(stored, None)

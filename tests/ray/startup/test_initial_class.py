@@ -1,6 +1,5 @@
 """The class with which a node's log begins is kept as it was, whatever happens to its file."""
 
-import io
 import os
 import subprocess
 import sys
@@ -11,31 +10,23 @@ import cloudpickle
 import msgspec
 import pytest
 
-from rayraft.errors import BadConfiguration, ClassNotLoadable, StorageError
-from rayraft.machine.code import classes
-from rayraft.machine.code.classes import is_python_compatible, pack_class
+from rayraft.errors import BadConfiguration, StorageError
 from rayraft.machine.code.fingerprint import edited_parts, fingerprint_class
-from rayraft.machine.code.modules import Source
-from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.ray.machines.disk_survey import read_directories
 from rayraft.ray.startup.initial_class import (
     CLASS_FILE,
-    attach_module_sources,
     delete_initial_class,
     describe_class,
     founding_machine,
     make_initial_machine,
     record_upgrade_on_disk,
     store_initial_class,
-    substitute_initial_class,
 )
 from rayraft.ray.startup.plan import check_initial_class
 from rayraft.storage.guards.identity import FoundingClass, create_identity, seal
 from tests.machine.purses import Purse
-from tests.machine.support import run, saved
 
 # Wallet stays in its test module, where it is packed as bytecode. A test there depends on that.
-from tests.machine.test_upgrade import Wallet
 
 HEAD = """
 import sys
@@ -134,59 +125,6 @@ def test_loading_the_initial_class_returns_none_if_it_was_never_stored_or_was_de
     assert founding_machine(str(tmp_path)) is not None
     delete_initial_class(str(tmp_path))
     assert founding_machine(str(tmp_path)) is None
-
-
-def script(text: str, monkeypatch: pytest.MonkeyPatch) -> bytes:
-    """Return what `start` sends for the class of a script."""
-    scope: dict[str, Any] = {"__name__": "__main__"}
-    exec(text, scope)
-    monkeypatch.setattr(classes, "main_source", lambda: Source(text, "script.py", package=False))
-    return attach_module_sources(cloudpickle.dumps((scope["Tally"], (), {})))
-
-
-SCRIPT = """
-import rayraft
-RATE = 1
-class Tally:
-    @rayraft.command
-    def add(self, number):
-        return number * RATE
-def unused(): return 1
-"""
-
-
-@pytest.mark.parametrize(
-    ("old", "new", "runs"),
-    [("return 1", "return 2", True), ("RATE\n", "-RATE\n", False), ("RATE = 1", "RATE = 2", False)],
-)
-def test_class_defined_in_a_script_runs_on_another_python_version_only_if_unedited(
-    old: str, new: str, runs: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A module needs only its source, but a class of a script is sent as bytecode."""
-    kept, given = script(SCRIPT, monkeypatch), script(SCRIPT.replace(old, new), monkeypatch)
-    assert is_python_compatible(kept)
-    monkeypatch.setattr(classes, "PYTHON_VERSION", (3, 99))
-    assert not is_python_compatible(kept)
-    assert is_python_compatible(attach_module_sources(cloudpickle.dumps((Purse, (), {}))))
-    machine, reason = substitute_initial_class(kept, given)
-    assert is_python_compatible(machine)
-    founded = make_initial_machine(machine)
-    if runs:
-        assert reason == ""
-        return
-    assert f"sent by Python {sys.version_info[0]}.{sys.version_info[1]}, but this is Python 3.99" in reason
-    founded.serve_only_upgraded(reason)
-    with pytest.raises(ClassNotLoadable, match="pass the unchanged class"):
-        run(founded, "add", 5)
-
-
-def test_snapshot_taken_after_an_upgrade_does_not_need_the_initial_class() -> None:
-    upgraded = ObjectMachine(Purse)
-    run(upgraded, UPGRADE_COMMAND, 0, pack_class(Wallet))
-    founded = make_initial_machine(cloudpickle.dumps((Purse, (), {})))
-    founded.serve_only_upgraded("another Python")
-    founded.restore(io.BytesIO(saved(upgraded)))
-    assert run(founded, "put", 5) == 5
 
 
 def test_corrupt_initial_class_file_raises_storage_error(tmp_path: Path) -> None:

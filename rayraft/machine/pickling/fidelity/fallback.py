@@ -46,12 +46,9 @@ def load_with_fallback(unpickler: GuardedUnpickler, reopen: Callable[[], BinaryI
         if isinstance(error, RayraftError) or APPLY_CONTEXT.predates(FALLBACK_RULES) or not _is_enabled.get():
             raise
         try:
-            value = _load_in_two_passes(unpickler.find_class, reopen)
+            return _load_in_two_passes(unpickler.find_class, reopen)
         except (*_INCOMPLETE_OBJECT_ERRORS, pickle.UnpicklingError):
             pass
-        else:
-            unpickler.check_code()
-            return value
         raise
 
 
