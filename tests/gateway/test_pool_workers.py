@@ -128,6 +128,7 @@ CASES = {
         ("forkserver", "imported by the first task"),
         ("forkserver", "preloaded"),
         ("spawn", "imported by the script"),
+        ("spawn", "used by top-level code"),
     ],
 )
 def test_worker_shares_the_classes_of_its_script(served: Served, method: str, case: str) -> None:

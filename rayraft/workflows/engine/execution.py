@@ -9,6 +9,7 @@ import time
 import traceback
 from asyncio import _get_running_loop as running_loop
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from itertools import cycle
 from typing import Any, NamedTuple
@@ -22,6 +23,7 @@ from rayraft.coordination.mailbox import Mailbox
 from rayraft.coordination.workflow_scope import StopExecution, raising
 from rayraft.errors import FlowStopped
 from rayraft.formats.step_keys import LegacyStepKeys
+from rayraft.formats.stored_names import hashing_as_older_worker
 from rayraft.machine.coordination.runs import BACKOFF, CANCELLED, DISCARDED, MISMATCH
 from rayraft.util.uptime import uptime
 from rayraft.workflows.effects.command_keys import CommandKeys
@@ -315,7 +317,18 @@ class RunExecution(Holding):
         # Not for commands, because an earlier version may have sent one before its history had any entry.
         plain_trees = function is not None and history.hashes_plain_trees
         hashed = self._hash_call(name, receiver, args, kwargs, plain_trees)
-        branch = self.branches.current(scope, lambda: hashed.hash + thread_hash([*args, *kwargs.values()], function))
+        naming: Callable[[], AbstractContextManager[None]] = nullcontext
+        if hashed.hashed_arguments and history.loaded_hashes:  # the arguments may hold instances of a script's classes
+            with hashing_as_older_worker():
+                older = self._hash_call(name, receiver, args, kwargs, plain_trees)
+            if older.hash != hashed.hash and older.hash in history.loaded_hashes:
+                hashed, naming = older, hashing_as_older_worker
+
+        def identify_thread() -> bytes:
+            with naming():
+                return hashed.hash + thread_hash([*args, *kwargs.values()], function)
+
+        branch = self.branches.current(scope, identify_thread)
         if is_query:
             key = self._queries.next_key(branch, name, hashed.hash)
         elif not history.has_legacy_keys:

@@ -3,6 +3,7 @@
 import pickle
 import sys
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import cloudpickle
@@ -13,6 +14,8 @@ from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.sealed import Sealed, same
 from rayraft.machine.wire.requests import RECOVERY_RULES
 from rayraft.testing import Sandbox
+from tests.coordination.support import Processes
+from tests.workflows.support import anew, crash, do, log  # noqa: F401
 
 type DefineClass = Callable[[str], Any]
 
@@ -50,3 +53,28 @@ def test_value_equals_its_copy_except_in_an_older_log(
     monkeypatch.setattr(APPLY_CONTEXT, "services", object())  # as in a command
     assert same(Sealed(stored), Sealed(cloudpickle.dumps(copy, 5))) is is_same
     assert not same(Sealed(stored), Sealed(cloudpickle.dumps(current(2), 5)))
+
+
+def handle_items() -> Any:
+    cls = sys.modules["__main__"].Item
+    handle(cls(1))
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(handle, cls(2)).result()
+    do("middle")
+    handle(cls(1))
+    return do("end")
+
+
+@rayraft.step
+def handle(item: Any) -> None:
+    log.do(f"handle {item.number}")
+
+
+def test_unfinished_run_resumes(define_in: DefineClass, processes: Processes) -> None:
+    _, coordinator = processes.new()
+    define_in("__mp_main__")
+    crash(rayraft.Flow(coordinator, "run", handle_items), before="middle")
+    define_in("__main__")
+    crash(rayraft.Flow(coordinator, "run", handle_items), before="end")
+    assert rayraft.Flow(coordinator, "run", handle_items).result() == "end"
+    assert log == ["handle 1", "handle 2", "middle", "handle 1", "end"]
