@@ -19,6 +19,7 @@ OPTIONAL_METHODS: Final = {
     "leave_pool": True,
     "take_batch": True,
     "finish_batch": True,
+    "tick_code": False,
 }
 
 

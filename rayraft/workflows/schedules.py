@@ -10,16 +10,17 @@ from datetime import datetime, timedelta
 from typing import Any, Final
 from zoneinfo import ZoneInfo
 
-from rayraft.client.handle import Handle, other_python_of
+from rayraft.client.handle import Handle, other_python_of, supports_query
 from rayraft.client.interception import recorded
 from rayraft.client.waiting import LazyCall, SyncOrAsync, WaitGenerator, wait
 from rayraft.coordination.coordinator_check import check_coordinator
-from rayraft.errors import BadCall
+from rayraft.errors import BadCall, Unreadable
 from rayraft.machine.coordination.cron import Cron, Timetable, tick_name
 from rayraft.machine.coordination.pools import CLOSED, ENVIRONMENT_LOST
 from rayraft.machine.coordination.runs import ARGUMENTS, CANCELLED, DONE, FAILED
 from rayraft.machine.coordination.schedules import CATCH_UP_TICKS, RUN_PREFIX, TICK, Definition
 from rayraft.machine.coordination.workflows import Submission
+from rayraft.machine.pickling.bytecode import CLOUDPICKLE_MARKER
 from rayraft.machine.pickling.portable import load_with_stubs
 from rayraft.util.parameters import Duration, normalize_arguments
 from rayraft.workflows.cron import compile_cron
@@ -29,7 +30,7 @@ from rayraft.workflows.engine.runtime import backend_for
 from rayraft.workflows.flow import Flow, continue_as_new
 from rayraft.workflows.outcomes import unpack
 from rayraft.workflows.steps import step
-from rayraft.workflows.values.classes import Classes
+from rayraft.workflows.values.classes import Classes, MissingCode
 from rayraft.workflows.values.code import Call, PackedCode, pack_code
 from rayraft.workflows.waits import receive
 
@@ -254,14 +255,35 @@ class Schedule:
 
     @recorded(query=True)
     def next_run(self) -> datetime | None:
-        """Return the next tick in UTC, or None if the schedule does not exist, is paused or has no more ticks."""
+        """Return the next tick in UTC, or None if the schedule does not exist, is paused or has no more ticks.
+
+        Raise Unreadable if its runs would fail, because an older Python has stored their code. `start` replaces it.
+        """
         if "paused" in self._run.status():
             return None
         if (stored := self._coordinator.run(self._run.name, sys.maxsize)) is None or stored[1] is not None:
             return None
+        self._check_code(stored[0])
         now = backend_for(self._coordinator).now()
         tick = self._load_scheduler(stored[0]).compile(now).next_tick(int(now))
         return None if tick is None else datetime.fromtimestamp(tick, UTC)
+
+    def _check_code(self, own_code: bytes) -> None:
+        """``own_code`` has the function if a worker drives the schedule."""
+        group = self._coordinator
+        if other_python_of(group) is not None or not supports_query(group, "tick_code"):
+            return
+        code = group.tick_code(self._run.name) or own_code
+        try:
+            if CLOUDPICKLE_MARKER in code:
+                Classes().load_stored_call(code, for_workers=True)
+        except MissingCode as error:
+            raise Unreadable(
+                f"every run of the schedule {self.name!r} fails, because {error}. Replace that with "
+                "Schedule(coordinator, name, cron, function).start(), which keeps the schedule's progress"
+            ) from None
+        except Exception:  # the workers may have packages that this process lacks
+            return
 
     def delete(self) -> bool:
         """Delete the schedule without stopping its runs. Return False if it did not exist."""

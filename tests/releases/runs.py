@@ -139,6 +139,7 @@ def check_families(coord: Any, found: dict[str, Any], upgrades: bool) -> None:
 def resume(description: str, data_dir: str, upgrades: bool) -> None:
     found, clock = json.loads(Path(description).read_text()), SandboxClock()
     is_family, current = found["group"] == "families", pack_class(rayraft.Coordinator)
+    sys.path.insert(0, str(PROGRAMS / ("families" if is_family else "orders")))  # for the bytecode of another Python
     if is_family:  # the schedule has missed one tick
         clock.skipped_seconds = datetime.fromisoformat(found["tick"]).timestamp() + 60 - clock.now()
     stored, rebuild = StoredCoordinator(Disk.all_of(Path(data_dir))[1], clock), handle._rebuild

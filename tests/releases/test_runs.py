@@ -12,7 +12,6 @@ import pytest
 import rayraft
 from rayraft.machine.coordination.runs import RUNS
 from tests.coordination.support import solo
-from tests.releases.bytecode import require_python
 from tests.releases.calls import HERE
 from tests.releases.support import Sample, samples
 
@@ -45,7 +44,6 @@ def test_step_results_recorded_by_an_older_release_are_replayed(tmp_path: Path) 
 @pytest.mark.parametrize("sample", [each for each in samples() if each.id.endswith(("/workflows", "/families"))])
 def test_workflows_and_schedules_of_an_older_release_resume(sample: Sample, tmp_path: Path) -> None:
     """A coordinator goes on after an upgrade, and as it is if it can. `tests.releases.runs` has the assertions."""
-    require_python(sample.found["python"])
     copies = [sample.unpack(tmp_path / name) for name in ("stored", "upgraded")]
     arguments = sample.path.with_name(sample.found["group"] + ".json"), *copies
     subprocess.run(

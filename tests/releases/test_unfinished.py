@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from tests.releases import unfinished
-from tests.releases.bytecode import require_python
 from tests.releases.calls import HERE
 
 WITHOUT_RECORDED_CALLS = "7b1cd87"
@@ -18,7 +17,6 @@ WITHOUT_RECORDED_CALLS = "7b1cd87"
 @pytest.mark.parametrize("mode", ["resume", "upgrade"])
 @pytest.mark.parametrize("path", sorted(HERE.glob(f"*/{unfinished.FILE}")), ids=lambda path: path.parent.name)
 def test_unfinished_work_resumes_under_its_own_rules(path: Path, mode: str) -> None:
-    require_python(unfinished.StoredWork.read(path).python)
     output = subprocess.check_output([sys.executable, unfinished.__file__, mode, path], timeout=240)
     records_calls = path.parent.name != WITHOUT_RECORDED_CALLS
     read = "before" if records_calls else "after"

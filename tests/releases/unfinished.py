@@ -38,6 +38,8 @@ from rayraft.testing.node import replica_execution_context
 from rayraft.workflows.engine import suspension
 
 FILE = "unfinished.msgpack.xz"
+WITHOUT_COMMAND_KEYS = "4ad3ec5", "571d4df", "7b1cd87", "a79bc62", "b331075"  # samples of an earlier `direct_calls`
+WITHOUT_RELEASES = "4ad3ec5", "571d4df", "7b1cd87", "a79bc62"  # of an earlier `sleeping`
 HOUR = 3600.0
 STARTED_AT = 1_780_000_000.0  # in May, far from the schedule's tick
 
@@ -207,6 +209,20 @@ class Deployment:
 if __name__ == "__main__":
     mode, path = sys.argv[1], Path(sys.argv[2])
     suspension.SUSPEND_AFTER_SECONDS = 0.0 if mode == "store" else 600.0  # each run resumes exactly once
+    if path.parent.name in WITHOUT_COMMAND_KEYS:  # another Python's bytecode gets its code from this program
+
+        def direct_calls() -> Any:
+            with rayraft.Lock(app().coord, "lock"):
+                rayraft.Queue(app().coord, "outbox").put("mail")
+                return app().kv.get("phase"), phase(), rayraft.receive(), phase()
+
+    if path.parent.name in WITHOUT_RELEASES:
+
+        async def sleeping() -> Any:
+            first = phase()
+            await asyncio.sleep(HOUR)
+            return first, phase()
+
     if mode == "store":
         founding = attach_module_sources(cloudpickle.dumps((rayraft.Coordinator, (), {})))
         deployment = Deployment(StoredWork(sys.version_info[:2], this_process(), founding, [], HardState()), "before")

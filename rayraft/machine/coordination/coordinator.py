@@ -947,6 +947,14 @@ class Coordinator(HandleMembers):
         return flows.runs[name].step_page(start, limit, max_bytes)
 
     @query
+    def tick_code(self, run: str) -> bytes | None:
+        """Return the code that a schedule gives the run of a tick."""
+        flows = self._places.get(RUNS)
+        if not isinstance(flows, Schedules) or run not in flows.schedules:
+            return None
+        return Definition(*flows.schedules[run].definition).code_for(0)
+
+    @query
     def run_modules(self, digest: str) -> bytes | None:
         """Return the stored source of a workflow's modules, looked up by its hash."""
         flows = self._places.get(RUNS)

@@ -38,6 +38,9 @@ class Definition(NamedTuple):
     overlap: str
     submission: Sequence[Any]  # the fields of the `Submission` of a tick's run
 
+    def code_for(self, tick: int) -> bytes:
+        return self.head + TICK.pack(tick) + self.tail
+
 
 class ScheduleState(Struct):
     """One schedule. Like a `PrimitiveState`, it is stored by field position."""
@@ -209,7 +212,7 @@ class Schedules(Workflows, kw_only=True):
         """Create a tick's run unless it exists, and return its name."""
         run = tick_name(name.removeprefix(RUN_PREFIX), tick)
         if run not in self.runs:
-            code = definition.head + TICK.pack(tick) + definition.tail
+            code = definition.code_for(tick)
             self.submit(run, code, True, 0.0, self.pool_of(name), Submission(*definition.submission), coord)
             if name in self.displaced:
                 self.displaced[run] = self.displaced[name]

@@ -35,7 +35,7 @@ from rayraft.workflows.outcomes import (
     spilled_files,
     traceback_of,
 )
-from rayraft.workflows.values.classes import Classes
+from rayraft.workflows.values.classes import Classes, MissingCode
 from rayraft.workflows.values.code import (
     Call,
     Modules,
@@ -164,7 +164,13 @@ def _load_run_code(run: RunExecution, call: Call | None) -> Call:
         sources = take_steps(run.recorder.call_with_retries(run.coordinator.run_modules, digest))
         run.classes.private_modules = private_modules_for(Modules(digest, sources or b""))
     try:
-        function, args, kwargs = call or run.classes.load_code(code)
+        function, args, kwargs = call or run.classes.load_stored_call(code)
+    except MissingCode as error:
+        raise Unreadable(
+            f"the run {run.name!r} cannot continue here, because {error}. Its history is intact. Give it your function "
+            "with Flows(coordinator).upgrade(function), then call run.retry(). Or finish or replace it under rayraft "
+            "2.0.0 and the old Python"
+        ) from None
     except Exception as error:
         raise Unreadable(
             f"the function of {run.name!r} cannot be loaded here ({type(error).__name__}: {error}). Install what it "

@@ -18,6 +18,7 @@ from typing import Any, Final
 from rayraft.formats.stored_names import pickled_under_stored_name
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.arguments import PICKLE_PROTOCOL, PLAIN_TYPES, ValuePickler
+from rayraft.machine.pickling.bytecode import is_placeholder
 from rayraft.machine.pickling.unpickling import (
     LOADS_OVERRIDE,
     ClassMappingUnpickler,
@@ -43,6 +44,13 @@ def known_class(module: str, qualname: str, ordinal: int) -> Any:
 def external(index: int) -> Any:
     """Act as the placeholder in a pickle for an object that is passed out of band."""
     raise LookupError(f"external object {index} is missing")
+
+
+class MissingCode(Exception):
+    """Another version of Python has stored a function without its source, and nothing here supplies it."""
+
+    def __str__(self) -> str:
+        return f"{self.args[0]} was stored as the bytecode of another version of Python, without its source"
 
 
 class ImportedGlobal:
@@ -159,6 +167,26 @@ class Classes:
     def load_code(self, data: bytes, externals: Callable[[int], Any] = external) -> Any:
         """Unpickle code, and register a new copy of each class in it that is not yet known."""
         return _CodeUnpickler(self, data, externals).load()
+
+    def load_stored_call(self, data: bytes, *, for_workers: bool = False) -> Any:
+        """Like `load_code`, but raise MissingCode for a function that would raise once it is called.
+
+        A history would record that error as a step's outcome, and the workflow might handle it like any other.
+        With ``for_workers``, also raise if only this process's program has the code.
+        """
+        unpickler = _CodeUnpickler(self, data, external)
+        call = unpickler.load()
+        if not unpickler.has_foreign_code:
+            return call
+        from rayraft.formats.older_functions import functions_reached_from
+
+        members = [member for module in self.modules.values() for member in vars(module).values()]
+        for function in functions_reached_from([call, *members]):
+            if is_placeholder(function.__code__):
+                raise MissingCode(function.__qualname__)
+        if for_workers and unpickler.has_code_from_program:
+            raise MissingCode("the code of its script")
+        return call
 
     @contextmanager
     def active(self) -> Generator[None]:

@@ -22,11 +22,12 @@ from rayraft.util.locks import new_rlock
 
 class _RunLoader(StoredSourceLoader):
     def get_code(self, fullname: str) -> CodeType:
-        """Name the version if the file has been edited, or tracebacks would show the lines that it has now."""
-        text, file = self.get_source(fullname), self.path
+        """Name the version unless the file has it, because tracebacks look up and cache lines by the file's name."""
+        text = self.get_source(fullname)
+        file = f"{self.path} (version {zlib.crc32(text.encode()):08x})"
         with suppress(OSError, SyntaxError, UnicodeDecodeError):
-            if decode_source(self.get_data(file)) != text:
-                file += f" (version {zlib.crc32(text.encode()):08x})"
+            if decode_source(self.get_data(self.path)) == text:
+                file = self.path
         return compile(text, file, "exec", dont_inherit=True)
 
 
