@@ -20,6 +20,7 @@ from rayraft.ray.admin.deadlines import (
     seconds_left,
 )
 from rayraft.ray.process.hosting.handle import HostedNode
+from rayraft.util.annotations import signature_of
 
 LONG = 1e6
 # These wait once, or say themselves what the limit counts for.
@@ -86,7 +87,7 @@ def test_poll_loop_stops_at_the_deadline(clock: list[float], monkeypatch: pytest
 
 def test_cluster_methods_with_a_timeout_use_the_deadline_decorator() -> None:
     methods = inspect.getmembers(Cluster, inspect.isfunction)
-    timed = {name for name, method in methods if "timeout" in inspect.signature(method).parameters and name[0] != "_"}
+    timed = {name for name, method in methods if "timeout" in signature_of(method).parameters and name[0] != "_"}
     limited = deadline_from_timeout_argument(lambda timeout: None).__code__
     inner = {name: inspect.unwrap(getattr(Cluster, name), stop=lambda each: each.__code__ is limited) for name in timed}
     careless = {name for name in timed if inner[name].__code__ is not limited}
