@@ -1,27 +1,23 @@
-"""Exchange calls and results with a cluster that runs another minor version of Python.
+"""Send calls to a cluster that runs another minor version of Python.
 
-Functions and classes that are pickled by value contain bytecode, which neither side can load from the other. They are
-rejected before they are sent, and never unpickled when they arrive.
+A call with a function or class by value is rejected before it is sent. The cluster's Python may be unable to compile
+it, which would stop every node. Results need no check, because `GuardedUnpickler` loads them.
 """
 
-import pickle
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Final, NoReturn
+from typing import Any, NoReturn
 
-from rayraft.errors import BadCall, CommandFailed, Unreadable
+from rayraft.errors import BadCall, Unreadable
 from rayraft.machine.calls import (
     ENVELOPES,
     REJECTED_CALL,
-    Pickled,
-    Raised,
     decode_msgpack_call,
-    decode_results,
     encode_call,
-    unwrap_result,
 )
+from rayraft.machine.pickling.bytecode import guarded_loads
 from rayraft.machine.pickling.portable import (
     THIS_PYTHON,
     PythonVersion,
@@ -29,17 +25,11 @@ from rayraft.machine.pickling.portable import (
     load_with_stubs,
     may_depend_on_version,
     pickle_without_stubs,
-    with_public_names,
-    without_code,
 )
-from rayraft.machine.pickling.unpickling import LOADS_OVERRIDE, loads_result
 from rayraft.machine.sealed import Sealed
 from rayraft.machine.sharding.routes import Route
 from rayraft.machine.sharding.shard import BROADCAST_CALL
 from rayraft.machine.wire.requests import pack_calls, unpack_calls
-
-COMMAND_RESULT: Final = "the command took effect, but its result"
-QUERY_RESULT: Final = "the query's result"
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,27 +41,20 @@ class OtherPython:
     def __str__(self) -> str:
         return "the cluster runs Python {}.{} and this process runs Python {}.{}".format(*self.version, *THIS_PYTHON)
 
-    def _advice(self) -> str:
-        return "Define it in a module that both sides can import, or use Python {}.{} here".format(*self.version)
-
-    # --- sending ------------------------------------------------------------------------------------------------------
-
     def check_pickle(self, what: str, data: bytes) -> bytes:
-        """Return a pickle that the cluster can load. Raise BadCall if it contains code."""
+        """Return ``data``, or raise BadCall if it contains code."""
         if code := find_code(data):
             raise BadCall(
                 f"{what} was not sent: it contains {code}, which would be shipped as bytecode, but {self}. "
-                f"{self._advice()}"
+                + "Define it in a module that both sides can import, or use Python {}.{} here".format(*self.version)
             )
-        return with_public_names(data)
+        return data
 
-    def check_call(self, call: bytes) -> bytes:
-        """Return an encoded call that the cluster can load. Raise BadCall if it contains code."""
+    def check_call(self, call: bytes) -> None:
+        """Raise BadCall if an encoded call contains code."""
         if may_depend_on_version(call):
             for method, data in _pickles_in_call(call):
-                if (portable := self.check_pickle(f"{method}()" if method else "the call", data)) is not data:
-                    call = call.replace(data, portable)
-        return call
+                self.check_pickle(f"{method}()" if method else "the call", data)
 
     def adapt_packet(self, packet: bytes) -> bytes:
         """Apply `check_call` to a packet, and replace each call that fails by one that raises the error on the node.
@@ -81,51 +64,14 @@ class OtherPython:
         calls = unpack_calls(packet)
         for number, call in enumerate(calls):
             try:
-                calls[number] = self.check_call(call)
+                self.check_call(call)
             except BadCall as error:
                 calls[number] = encode_call(REJECTED_CALL, (str(error),), {})
         return pack_calls(calls)
 
-    # --- receiving ----------------------------------------------------------------------------------------------------
-
-    def safe_pickle(self, what: str, data: bytes) -> bytes:
-        """Return a pickle that this process can safely load. Raise Unreadable if the value needs the code in it."""
-        try:
-            return without_code(data)
-        except Unreadable as error:
-            raise Unreadable(
-                f"{what} contains {error}, which was shipped as bytecode, but {self}. {self._advice()}"
-            ) from error.__cause__
-
-    def safe_result(self, what: str, result: Any) -> Any:
-        """Return an item from `decode_results` that is safe to pass to `unwrap_result`."""
-        if type(result) is Raised:
-            result.pickled = Raised.of(_load_exception(result.pickled, result)).pickled
-        elif type(result) is Pickled:
-            try:
-                result.data = self.safe_pickle(what, result.data)
-            except Unreadable as error:
-                return Raised(pickle.dumps(error))
-        return result
-
-    def load_error(self, data: bytes) -> BaseException:
-        """Unpickle the error of a workflow run. Each error in its chain is a separate pickle."""
-        before = LOADS_OVERRIDE.set(_load_exception)
-        try:
-            error: BaseException = loads_result(data)
-        finally:
-            LOADS_OVERRIDE.reset(before)
-        return error
-
 
 def other_python(version: PythonVersion) -> OtherPython | None:
     return None if version == THIS_PYTHON else OtherPython(version)
-
-
-def decode_event(data: bytes, other: OtherPython | None, what: str) -> Any:
-    """Decode a value of the change feed. Raise Unreadable, whose message starts with ``what`` if it is about code."""
-    result = decode_results(data)[0]
-    return unwrap_result(result if other is None else other.safe_result(what, result))
 
 
 def _pickles_in_call(call: bytes) -> Iterator[tuple[str, bytes]]:
@@ -144,26 +90,16 @@ def _pickles_in_call(call: bytes) -> Iterator[tuple[str, bytes]]:
             yield from ((item[0], value.data) for value in values if type(value) is Sealed)
 
 
-def _load_exception(data: bytes, raised: Raised | None = None) -> Any:
-    """Unpickle an exception without code. CommandFailed replaces one whose class or content is unavailable here."""
-    with suppress(Exception):
-        if _is_complete(error := load_with_stubs(data)):
-            return error
-    return CommandFailed((raised or Raised(data)).describe())
-
-
-def load_routes(data: bytes, version: PythonVersion) -> dict[str, Route]:
-    """Unpickle the routes of a sharded object from a cluster with this Python version.
+def load_routes(data: bytes) -> dict[str, Route]:
+    """Unpickle the routes of a sharded object.
 
     A ``merge`` function that cannot be loaded here fails only the calls whose results it has to merge.
     """
-    if (other := other_python(version)) is None:
-        with suppress(ImportError, AttributeError):
-            return pickle.loads(data)  # type: ignore[no-any-return]
-    reason = "its module cannot be imported here" if other is None else f"it is not importable here, and {other}"
+    with suppress(ImportError, AttributeError):
+        return guarded_loads(data)  # type: ignore[no-any-return]
     routes: dict[str, Route] = load_with_stubs(data)
     return {
-        name: route if _is_complete(route.merge) else replace(route, merge=partial(_cannot_merge, name, reason))
+        name: route if _is_complete(route.merge) else replace(route, merge=partial(_cannot_merge, name))
         for name, route in routes.items()
     }
 
@@ -176,8 +112,8 @@ def _is_complete(value: Any) -> bool:
     return True
 
 
-def _cannot_merge(method: str, reason: str, answers: list[Any]) -> NoReturn:
+def _cannot_merge(method: str, answers: list[Any]) -> NoReturn:
     raise Unreadable(
         f"{method}() ran on {len(answers)} shards, and any changes took effect, but its merge function cannot "
-        f"combine the results: {reason}. Define it in a module that both sides can import"
+        f"combine the results: its module cannot be imported here. Install or import that module"
     )

@@ -56,7 +56,6 @@ class Reply(Struct, eq=False):
     _encoded: bytes = b""
     decoded: list[Any] | None = None
     _lock: threading.Lock = field(default_factory=new_lock)
-    make_safe: Callable[[Any], Any] | None = None  # applied to each result from a cluster with another Python
 
     def may_have_errors(self) -> bool:
         """Return False if it is clear without decoding that no call raised. Only a pickled reply can hold errors.
@@ -77,10 +76,7 @@ class Reply(Struct, eq=False):
         if self.decoded is None:
             with self._lock:
                 if self.decoded is None:
-                    results = decode_results(self._encoded, warn_once)
-                    if self.make_safe is not None:
-                        results = list(map(self.make_safe, results))
-                    self.decoded = results
+                    self.decoded = decode_results(self._encoded, warn_once)
                     self._encoded = b""
         return self.decoded
 

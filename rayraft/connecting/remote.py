@@ -88,7 +88,7 @@ def _described_handle(
     if not found.routes:
         return PartHandle(provider_of(handles[0]), group, timeout_s) if "#" in name else handles[0]
     find = partial(RemoteCluster, address)
-    routes = load_routes(found.routes, connection.python)
+    routes = load_routes(found.routes)
     spread = ShardedObject(name, commands, queries, routes, find, _connect_shard, found.sealed)
     return ShardedHandle((), spread, router=spread.router(handles, decode_table(found.table) if found.table else None))
 

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any, Final
 from rayraft.client.client import CLOSED_MESSAGE, Client, KeepAlive, wait_for_pending_commands
 from rayraft.client.durability import QUORUM
 from rayraft.client.handle import Handle, group_of, provider_of, timeout_of, waits_for_archive
-from rayraft.client.other_python import decode_event
 from rayraft.client.process.identity import this_process
 from rayraft.client.process.process_exit import ExitStage, call_at_exit, run_with_timeout
 from rayraft.client.requests.node_errors import copy_error
@@ -44,7 +43,7 @@ from rayraft.errors import (
     WrongGroup,
 )
 from rayraft.machine.api.change_feed import POLL_FROM_CURRENT_POSITION, Poll, PollResponse
-from rayraft.machine.calls import decode_results, encode_call
+from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.coordination.holdings import RUN_OWNER
 from rayraft.machine.coordination.places import batch_of
 from rayraft.machine.pickling.portable import first_string
@@ -369,7 +368,7 @@ class Mailbox:
     def _decode_event(self, data: bytes) -> tuple[str, Any]:
         """Return an event's ticket and response. An unreadable response becomes an error for its waiter alone."""
         try:
-            return decode_event(data, self._client.other_python, "the job")  # type: ignore[no-any-return]
+            return unwrap_result(decode_results(data)[0])  # type: ignore[no-any-return]
         except Unreadable as error:
             return first_string(decode_results(data)[0].data), error
 

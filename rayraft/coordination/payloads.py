@@ -6,8 +6,7 @@ from dataclasses import dataclass, field
 from itertools import product
 from typing import Any
 
-from rayraft.client.handle import Handle, client_of
-from rayraft.client.other_python import COMMAND_RESULT
+from rayraft.client.handle import Handle
 from rayraft.client.waiting import LazyCall, WaitGenerator
 from rayraft.coordination.coordinator_check import check_coordinator
 from rayraft.errors import Unreadable
@@ -59,9 +58,8 @@ def _former_keys(part: Any, classes: list[type]) -> list[Hashable]:
 
 def decode_value(coordinator: Handle, frozen: Any, key: Hashable = None) -> Any:
     """Return a value that the coordinator has kept pickled, or an `UnreadableValue`."""
-    other = client_of(coordinator).other_python
     try:
-        return unwrap_result(frozen if other is None else other.safe_result("the value", frozen))
+        return unwrap_result(frozen)
     except Unreadable as error:
         return UnreadableValue(key, str(error))
 
@@ -90,5 +88,4 @@ def read_overview(coordinator: Handle) -> dict[str, dict[str, Any]]:
 
 
 def warn_of_unreadable_job(source: str, error: Unreadable) -> None:
-    reason = str(error).replace(COMMAND_RESULT, "the job")
-    log.warning("a job of %r failed because this process cannot unpickle it: %s", source, reason)
+    log.warning("a job of %r failed because this process cannot unpickle it: %s", source, error)

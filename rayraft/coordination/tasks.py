@@ -9,9 +9,8 @@ from collections.abc import AsyncIterator, Iterable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from rayraft.client.handle import Handle, client_of, supports
+from rayraft.client.handle import Handle, supports
 from rayraft.client.interception import recorded
-from rayraft.client.other_python import COMMAND_RESULT
 from rayraft.client.process.process_exit import ExitStage, call_at_exit, run_with_timeout
 from rayraft.client.waiting import LazyCall, WaitGenerator, sync_and_async, wait, wait_async
 from rayraft.coordination.coordinator_check import check_coordinator
@@ -192,11 +191,6 @@ class TaskSource[TaskT: Task](Primitive):
             try:
                 return (yield from self._request_task(limit))
             except Unreadable as error:
-                if not self._counts_as_failure(error):
-                    reason = str(error).replace(COMMAND_RESULT, "the job")
-                    raise Unreadable(
-                        f"{reason}. The job stays in {self.name!r} for another worker"
-                    ) from error.__cause__
                 warn_of_unreadable_job(self.name, error)
             limit, since = limit and max(0.0, limit - (uptime() - since)), uptime()
 
@@ -218,14 +212,8 @@ class TaskSource[TaskT: Task](Primitive):
             yield from taken.catch_up(since)
         return taken
 
-    def _counts_as_failure(self, error: Unreadable) -> bool:
-        """Return whether an unreadable task fails. Bytecode of the cluster's Python version is not the task's fault."""
-        other = client_of(self._coordinator).other_python
-        return other is None or str(other) not in str(error)
-
     def _fail_unreadable(self, ticket: str, error: Unreadable) -> None:
-        if self._counts_as_failure(error):
-            Mailbox.for_handle(self._coordinator).post_command("fail", ticket, f"Unreadable: {error}"[:MAX_ERROR])
+        Mailbox.for_handle(self._coordinator).post_command("fail", ticket, f"Unreadable: {error}"[:MAX_ERROR])
 
     def _next_for_iteration(self) -> WaitGenerator[TaskT | None]:
         return self._next_task(None)

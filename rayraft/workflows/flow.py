@@ -341,17 +341,13 @@ class Flow(Primitive):
             return None
         (state, data), trace, reason = record
         loads = self._code[0].classes.loads if self._code is not None else loads_result
-        other = other_python_of(self._coordinator)
         if state == DONE:
-            data = data if other is None else other.safe_pickle(f"the run {self.name!r} is done, but its result", data)
             return Outcome(loads(data), data=data)
         if state == CANCELLED:
             suffix = ", and its cleanup failed (cancel() retries the cleanup)" if trace else ""
             return Outcome(error=with_remote_traceback(self._cancelled_error(reason, suffix), trace))
         if not data:
             return Outcome(error=FlowStopped(f"the run {self.name!r} lost {DEATHS} workers at the same step: {trace}"))
-        if other is not None:  # without the data, which a parent would record and load
-            return Outcome(error=with_remote_traceback(other.load_error(data), trace, as_cause=True))
         return Outcome(error=with_remote_traceback(loads(data), trace, as_cause=True), data=data)
 
     def _cancelled_error(self, reason: str, suffix: str = "") -> CancelledError:

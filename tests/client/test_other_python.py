@@ -1,6 +1,5 @@
 """A client whose cluster runs another Python version. Both run on this one here, and the endpoints claim otherwise."""
 
-import asyncio
 import enum
 import pickle
 from collections.abc import Callable, Iterator
@@ -14,16 +13,14 @@ import pytest
 import rayraft
 from rayraft.client.durability import archived_client
 from rayraft.client.other_python import load_routes
-from rayraft.errors import BadCall, CommandFailed, Unreadable
+from rayraft.errors import BadCall, Unreadable
 from rayraft.machine.calls import encode_call
-from rayraft.machine.pickling.by_value import pickling_by_value
 from rayraft.machine.pickling.portable import THIS_PYTHON
 from rayraft.machine.sharding.routes import Route
-from tests.client.other_python import BOTH_VERSIONS, OTHER, gateway_to, no_code_is_built, outside
+from tests.client.other_python import BOTH_VERSIONS, OTHER, gateway_to, outside
 from tests.client.support import WAIT_TIMEOUT
-from tests.coordination.support import Solo, Thread, solo
+from tests.coordination.support import Solo, solo
 from tests.sharding.support import spread
-from tests.support import until
 
 
 class Color(enum.Enum):
@@ -183,56 +180,12 @@ def test_pickled_code_is_accepted_when_python_versions_match(box: Solo) -> None:
     assert outside(box, THIS_PYTHON).add(lambda: 7)() == 7
 
 
-def test_result_containing_code_pickled_by_another_python_version_raises_unreadable(box: Solo) -> None:
+def test_results_and_exceptions_with_code_are_loaded(box: Solo) -> None:
     handle = outside(box)
-
-    async def add() -> None:
-        await handle.add_function.remote()
-
-    for call in (handle.add_function, lambda: asyncio.run(add())):
-        with no_code_is_built(), pytest.raises(Unreadable, match=f"command took effect.*<lambda>.*{BOTH_VERSIONS}"):
-            call()
-    with handle.batch(return_exceptions=True) as batch:
-        _, other = batch.add_function(), batch.add(Order(Color.RED))
-    assert (other.result(), handle.count()) == (Order(Color.RED), 4)
-
-
-@pytest.mark.parametrize("kind", CODE)
-def test_reading_a_value_with_code_pickled_by_another_python_version_raises_unreadable(store: Solo, kind: str) -> None:
-    make, name = CODE[kind]
-    store.connect().put("key", make())
-    kv = outside(store)
-    for read in (partial(kv.get, "key"), kv.scan, rayraft.watch(kv).next):
-        with no_code_is_built(), pytest.raises(Unreadable, match=f"^the (query's result|watched state).*{name}"):
-            read()
-
-
-def test_class_pickled_by_value_on_another_python_version_is_imported_by_name_instead(store: Solo) -> None:
-    with pickling_by_value([__name__]):
-        store.connect().put_many({"plain": Order(Color.RED), "method": Order(Color.RED, Order.describe)})
-    kv = outside(store)
-    with no_code_is_built():
-        assert (kv.get("plain"), kv.get_many(["plain"])) == (Order(Color.RED), {"plain": Order(Color.RED)})
-        with pytest.raises(Unreadable, match=BOTH_VERSIONS):
-            kv.get("method")
-
-
-def test_remote_exceptions_stay_readable_across_python_versions(box: Solo) -> None:
-    handle = outside(box)
-    with no_code_is_built(), pytest.raises(CommandFailed, match=r"^Overdrawn: the balance is too low, 5"):
+    assert handle.add_function()() == 1
+    with pytest.raises(Exception, match="the balance is too low") as raised:
         handle.fail(False)
-    with pytest.raises(KeyError, match="no such account"):
-        handle.fail(True)
-
-
-def test_watch_continues_after_an_event_with_code_pickled_by_another_python_version(store: Solo) -> None:
-    inside, changes = store.connect(), rayraft.watch(outside(store))
-    inside.put("first", 1)
-    assert changes.next(WAIT_TIMEOUT).key == "first"
-    inside.put_many({"code": lambda: 1, "plain": Order(Color.RED)})
-    with no_code_is_built(), pytest.raises(Unreadable, match=f"the value of 'code'.*{BOTH_VERSIONS}"):
-        changes.next(WAIT_TIMEOUT)
-    assert changes.next(WAIT_TIMEOUT).value == Order(Color.RED)
+    assert raised.value.amount() == 5
 
 
 # --- queues -----------------------------------------------------------------------------------------------------------
@@ -245,50 +198,10 @@ def test_enqueuing_a_job_with_pickled_code_from_another_python_version_is_reject
     assert jobs.qsize() == 0
 
 
-@pytest.mark.parametrize("arrival", ["reply", "event", "resync", "prefetch"])
-def test_job_with_pickled_code_stays_queued_if_the_consumer_runs_another_python_version(
-    coordinator: Solo, arrival: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("rayraft.coordination.tasks.PREFETCH_SECONDS", float("inf") if arrival == "prefetch" else 0)
-    inside, handle = rayraft.Queue(coordinator.connect(), "jobs"), outside(coordinator)
-    jobs = rayraft.Queue(handle, "jobs", attempts=1)
-    if arrival in ("reply", "prefetch"):
-        inside.put_many(["plain", lambda: 7])
-        with jobs.take() as job:
-            assert job.value == "plain"
-    taking = Thread(jobs.get)
-    if arrival in ("event", "resync"):
-        until(lambda: handle._access.mailbox and handle._access.mailbox._live_waiters())
-        mailbox = handle._access.mailbox
-        until(lambda: mailbox._live_waiters()[0].pending_response)
-        if arrival == "resync":
-            monkeypatch.setattr(mailbox, "_decode_event", lambda _: ("", None))
-            _lock = rayraft.Lock(handle, "other ticket").acquire()
-        inside.put(lambda: 7)
-        if arrival == "resync":
-            mailbox._resync_tickets()
-    with pytest.raises(Unreadable, match=f"{BOTH_VERSIONS}.*The job stays in 'jobs'"):
-        taking.result()
-    with inside.take(timeout=WAIT_TIMEOUT) as job:
-        assert (job.value(), job.attempt) == (7, 1)
-
-
 # --- routes -----------------------------------------------------------------------------------------------------------
 
 
-def test_shard_merge_function_fails_on_another_python_version_only_if_pickled_by_value() -> None:
-    routes = {"get": Route(("key",), "key"), "count": Route((), merge=sum), "top": Route((), merge=lambda _: 1)}
-    data = cloudpickle.dumps(routes)
-    assert load_routes(data, THIS_PYTHON)["top"].merge_results("top", [1, 2], (), {}) == 1
-    with no_code_is_built():
-        loaded = load_routes(data, OTHER)
-    assert (loaded["get"], loaded["count"]) == (routes["get"], routes["count"])
-    with pytest.raises(Unreadable, match=rf"top\(\) ran on 2 shards.*{BOTH_VERSIONS}"):
-        loaded["top"].merge_results("top", [1, 2], (), {})
-
-
-@pytest.mark.parametrize("python", [THIS_PYTHON, OTHER])
-def test_missing_module_of_a_shard_merge_function_raises_only_when_results_are_merged(python: tuple[int, int]) -> None:
+def test_missing_module_of_a_shard_merge_function_raises_only_when_results_are_merged() -> None:
     data = pickle.dumps({"top": Route((), merge=local_instance)}).replace(b"tests.client", b"tests.absent")
     with pytest.raises(Unreadable, match="merge function"):
-        load_routes(data, python)["top"].merge_results("top", [1, 2], (), {})
+        load_routes(data)["top"].merge_results("top", [1, 2], (), {})

@@ -11,7 +11,7 @@ import pytest
 
 import rayraft
 from rayraft import Flow, Flows, Schedule
-from rayraft.errors import BadCall, CommandFailed, RayraftError, Unreadable
+from rayraft.errors import BadCall, RayraftError
 from rayraft.machine.pickling.portable import find_code
 from rayraft.workflows import flow
 from rayraft.workflows.engine import worker
@@ -128,16 +128,14 @@ def test_client_on_another_python_version_does_not_take_over_an_abandoned_run(
         Flows(run._coordinator).upgrade(process)
 
 
-def test_client_reads_results_and_errors_unless_they_contain_bytecode(coord: Any, group: Solo) -> None:
+def test_client_reads_results_and_errors(coord: Any, group: Solo) -> None:
     for function, *args in ((process, Order(Color.RED)), (return_code,), (fail,)):
         Flow(group.connect(), function.__name__, function, *args).start()
-    with no_code_is_built():
-        assert Flow(coord, "process").result(WAIT_TIMEOUT) == Order(Color.RED, WORKER_THREAD)
-        with pytest.raises(Unreadable, match=f"'return_code' is done, but its result .*Point.*{BOTH_VERSIONS}"):
-            Flow(coord, "return_code").result(WAIT_TIMEOUT)
-        with pytest.raises(Rejected, match="order 7") as raised:
-            Flow(coord, "fail").result(WAIT_TIMEOUT)
-    assert repr(raised.value.__cause__) == repr(CommandFailed("Declined: no funds"))
+    assert Flow(coord, "process").result(WAIT_TIMEOUT) == Order(Color.RED, WORKER_THREAD)
+    assert Flow(coord, "return_code").result(WAIT_TIMEOUT).norm() == 0
+    with pytest.raises(Rejected, match="order 7") as raised:
+        Flow(coord, "fail").result(WAIT_TIMEOUT)
+    assert raised.value.__cause__.reason() == "no funds"
 
 
 @pytest.mark.parametrize("starts_outside", [True, False])

@@ -8,7 +8,6 @@ from rayraft.client.endpoints import PendingReply
 from rayraft.client.process.owner import CallOwner
 from rayraft.client.requests.lane import ANY_METHOD, CallLane, SentRequest
 from rayraft.client.results import Packet
-from rayraft.machine.pickling.portable import THIS_PYTHON
 from rayraft.machine.wire.requests import Status
 from rayraft.raft.types import NodeId
 
@@ -73,8 +72,7 @@ class DirectCall(Struct, eq=False):
             with client.lock:
                 if backlog.direct_call is self and type(answer) is bytes:
                     is_served = answer[0] == _OK and len(answer) <= MAX_DIRECT_BYTES
-                    needs_guard = client.gateway is not None and client.gateway.python != THIS_PYTHON
-                    if is_served and backlog.calls == 1 and not needs_guard:
+                    if is_served and backlog.calls == 1:
                         if lane.reads is None:
                             client.session.used_at = self.first_sent_at  # the session was alive then
                         else:

@@ -15,7 +15,6 @@ from rayraft.machine.wire.chunks import (
 )
 from rayraft.machine.wire.large_results import read_results
 from rayraft.raft.types import NodeId
-from rayraft.util.buffers import join
 
 MAX_UNANSWERED_FETCHES = 2  # consecutive fetches before the node counts as lost and the query goes to another node
 # Extra time allowed for a fetch, compared with other requests.
@@ -69,8 +68,6 @@ class ChunkedReply(Reply, eq=False):
 
     def results(self) -> list[Any]:
         with self._lock:
-            if self.chunks and self.make_safe is None:
+            if self.chunks:
                 self.decoded, self.chunks = read_results(self.chunks, warn_once), ()
-            elif self.chunks:  # ``make_safe`` needs whole pickles
-                self._encoded, self.chunks = join(self.chunks), ()
         return super().results()

@@ -8,7 +8,7 @@ from functools import partial
 
 from rayraft.client.config import ClientConfig
 from rayraft.client.endpoints import Endpoints, MeasuredEndpoints
-from rayraft.client.other_python import COMMAND_RESULT, QUERY_RESULT, other_python
+from rayraft.client.other_python import other_python
 from rayraft.client.reads import LINEARIZABLE
 from rayraft.client.requests.backlog import Backlog
 from rayraft.client.requests.download import FETCH_TIMEOUT_MARGIN_SECONDS, ChunkedReply
@@ -215,8 +215,6 @@ class RequestSender:
             for tracing in sent.traces:
                 tracing.record_reply()
             reply = Reply(answer[1:] if len(answer) <= LARGE_BYTES else join([memoryview(answer)[1:]]))
-            if self._gateway is not None and self._gateway.python != THIS_PYTHON:
-                self._guard_reply(lane, reply)
             answered = len(reply.results()) if sent.has_streamed_queries else None
             with self._thread.lock:
                 if lane.sent_requests.get(sent.number) is not sent:
@@ -423,7 +421,7 @@ class RequestSender:
 
     def _on_chunk(self, lane: CallLane, sent: SentRequest, node: NodeId, answer: bytes) -> None:
         if (pieces := sent.on_chunk(node, answer)) is not None:
-            sent.outcome = self._guard_reply(lane, ChunkedReply(chunks=pieces))
+            sent.outcome = ChunkedReply(chunks=pieces)
             self._record_success(lane, sent, answer)
             self._thread.call_unlocked(sent.deliver)
         self._thread.wake()
@@ -475,11 +473,6 @@ class RequestSender:
         ):
             packet = request_packet(sent.data) if lane.reads is None else query_packet(sent.data)
             sent.data = sent.data[: -len(packet)] + other.adapt_packet(packet)
-
-    def _guard_reply(self, lane: CallLane, reply: Reply) -> Reply:
-        if self._gateway is not None and (other := other_python(self._gateway.python)):
-            reply.make_safe = partial(other.safe_result, COMMAND_RESULT if lane.reads is None else QUERY_RESULT)
-        return reply
 
     # --- Ctrl-C -------------------------------------------------------------------------------------------------------
 

@@ -10,12 +10,12 @@ from msgspec.structs import replace
 
 from rayraft.client.handle import Handle, provider_of, supports, timeout_of
 from rayraft.client.interception import ObjectCall, current_interceptor, intercepted
-from rayraft.client.other_python import decode_event
 from rayraft.client.requests.node_errors import copy_error
 from rayraft.client.started import Undo
 from rayraft.client.waiting import LazyCall, Timeouts, WaitableFuture, WaitGenerator, sync_and_async
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed, RayraftError
 from rayraft.machine.api.change_feed import POLL_FROM_CURRENT_POSITION, Poll, PollResponse
+from rayraft.machine.calls import decode_results, unwrap_result
 from rayraft.machine.sharding.shard import Elsewhere
 from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
 from rayraft.util.per_process import per_process_lock
@@ -181,9 +181,7 @@ class Watch:
                         self._on_response(future.result())
         put_back = partial(self._put_back, (change, data), earlier_position)
         if data is not None:
-            change = change._replace(
-                value=decode_event(data, self._client.other_python, f"the value of {change.key!r}")
-            )
+            change = change._replace(value=unwrap_result(decode_results(data)[0]))
         if current_interceptor() is None:
             yield Undo(put_back)
         return change
@@ -261,7 +259,7 @@ class Watch:
     def _state_as_changes(self, response: PollResponse) -> list[Change]:
         """Return the full state as changes. Only the last has a position, since a watch cannot resume midway."""
         poll = self._poll_request
-        items = decode_event(response.state, self._client.other_python, "the watched state") if response.state else []
+        items = unwrap_result(decode_results(response.state)[0]) if response.state else []
         changes = [Change(PUT, key, value, "") for key, value in items if key == poll.topic or not poll.exact]
         if not self._is_first_response:
             changes.insert(0, Change(RESET, poll.topic, None, ""))

@@ -1,11 +1,7 @@
-"""Make pickles safe to pass between minor versions of Python.
-
-Bytecode of another minor version can crash the interpreter, so nothing here builds a code object from a pickle.
-"""
+"""Find the code in a pickle, or load a pickle whose classes and functions may be missing, without building code."""
 
 import importlib
 import io
-import pickle
 import pickletools
 import sys
 from collections.abc import Callable, Iterator
@@ -13,7 +9,7 @@ from contextlib import suppress
 from functools import reduce
 from itertools import pairwise
 from types import FunctionType
-from typing import Any, Final, NamedTuple, NoReturn
+from typing import Any, Final, NoReturn
 
 from rayraft.errors import Unreadable
 from rayraft.machine.code.former_names import ModuleAndName, classes_by_former_name
@@ -27,19 +23,7 @@ type PythonVersion = tuple[int, int]
 THIS_PYTHON: Final[PythonVersion] = sys.version_info.major, sys.version_info.minor
 _CLASS_BUILDERS: Final = "_make_skeleton_class", "_make_skeleton_enum"
 _NESTED_LOADERS: Final = ("_pickle", "loads"), (Sealed.__module__, Sealed.__name__)  # their argument is a pickle
-# Python 3.13 pickles paths under a private module that earlier versions lack. The replacement is padded with opcodes
-# that have no effect, so that the lengths of the enclosing frames and messages stay valid.
-_PRIVATE_PATHLIB: Final = "pathlib._local"
-_PRIVATE_PATHLIB_OPCODE: Final = pickle.SHORT_BINUNICODE + b"\x0epathlib._local"
-_PUBLIC_PATHLIB_OPCODES: Final = pickle.BINUNICODE + b"\x07\0\0\0pathlib" + (pickle.NONE + pickle.POP) * 2
-_MARKERS: Final = b"CodeType", b"_make_skeleton_", _PRIVATE_PATHLIB_OPCODE
-
-
-class _Item(NamedTuple):
-    """A string, bytes or `ModuleAndName` in a pickle, and the offset at which it, or its module, is spelled out."""
-
-    value: Any
-    offset: int
+_MARKERS: Final = b"CodeType", b"_make_skeleton_"
 
 
 def may_depend_on_version(data: bytes) -> bool:
@@ -47,12 +31,12 @@ def may_depend_on_version(data: bytes) -> bool:
     return any(contains_bytes(data, marker) for marker in _MARKERS)
 
 
-def _items(data: bytes) -> list[_Item]:
-    """Return the strings, bytes and globals of a pickle in order, from its opcodes alone."""
-    items: list[_Item] = []
-    memo: dict[Any, _Item | None] = {}
-    top: _Item | None = None
-    for opcode, argument, offset in pickletools.genops(data):
+def _items(data: bytes) -> list[Any]:
+    """Return the strings, bytes and globals (`ModuleAndName`) of a pickle in order, from its opcodes alone."""
+    items: list[Any] = []
+    memo: dict[Any, Any] = {}
+    top: Any = None
+    for opcode, argument, _ in pickletools.genops(data):
         name = opcode.name
         if name == "MEMOIZE" or name.endswith("PUT"):
             memo[len(memo) if argument is None else argument] = top
@@ -61,11 +45,11 @@ def _items(data: bytes) -> list[_Item]:
                 top = memo.get(argument)
             elif name == "STACK_GLOBAL":
                 own, module = items.pop(), items.pop()
-                top = _Item((module.value, own.value), module.offset)
+                top = module, own
             elif name == "GLOBAL":
-                top = _Item(tuple(str(argument).split(" ", 1)), offset or 0)
+                top = tuple(str(argument).split(" ", 1))
             else:
-                top = _Item(argument, offset or 0) if type(argument) in (str, bytes) else None
+                top = argument if type(argument) in (str, bytes) else None
             if top is not None:
                 items.append(top)
     return items
@@ -73,14 +57,14 @@ def _items(data: bytes) -> list[_Item]:
 
 def first_string(data: bytes) -> str:
     """Return the first string in a pickle, without loading it."""
-    return next((item.value for item in _items(data) if type(item.value) is str), "")
+    return next((item for item in _items(data) if type(item) is str), "")
 
 
-def _nested_pickles(items: list[_Item]) -> Iterator[bytes]:
+def _nested_pickles(items: list[Any]) -> Iterator[bytes]:
     """Yield the pickles that are loaded as part of the value. All other bytes are plain data."""
     for before, item in pairwise(items):
-        if type(item.value) is bytes and before.value in _NESTED_LOADERS and may_depend_on_version(item.value):
-            yield item.value
+        if type(item) is bytes and before in _NESTED_LOADERS and may_depend_on_version(item):
+            yield item
 
 
 def _cloudpickle_helper(value: Any) -> str:
@@ -92,8 +76,7 @@ def find_code(data: bytes) -> str:
     """Describe the first function or class that a pickle contains by value. Return an empty string if it has none."""
     if not may_depend_on_version(data):
         return ""
-    items = _items(data)
-    values = [item.value for item in items]
+    values = _items(data)
     for at, value in enumerate(values):
         helper = _cloudpickle_helper(value)
         if helper in _CLASS_BUILDERS or helper == "_make_function":
@@ -103,20 +86,7 @@ def find_code(data: bytes) -> str:
             return f"the {kind} {following.get('__module__', MAIN_MODULE)}.{name}"
         if helper == "_builtin_type" and values[at + 1 : at + 2] == ["CodeType"]:
             return "a code object"
-    return next(filter(None, map(find_code, _nested_pickles(items))), "")
-
-
-def with_public_names(data: bytes) -> bytes:
-    """Return a pickle of the same length that refers to standard classes by the names that every Python knows."""
-    if _PRIVATE_PATHLIB_OPCODE not in data:
-        return data
-    items, patched = _items(data), bytearray(data)
-    for value, offset in items:
-        if type(value) is tuple and value[0] == _PRIVATE_PATHLIB and data.startswith(_PRIVATE_PATHLIB_OPCODE, offset):
-            patched[offset : offset + len(_PUBLIC_PATHLIB_OPCODES)] = _PUBLIC_PATHLIB_OPCODES
-    for nested in {*_nested_pickles(items)}:
-        patched = patched.replace(nested, with_public_names(nested))
-    return bytes(patched)
+    return next(filter(None, map(find_code, _nested_pickles(values))), "")
 
 
 def load_with_stubs(data: bytes) -> Any:
@@ -125,17 +95,7 @@ def load_with_stubs(data: bytes) -> Any:
     Other by-value classes and missing globals become `PickleOutline` classes, and by-value functions become functions
     that raise Unreadable. This may raise anything that unpickling does.
     """
-    return _StubbingUnpickler(io.BytesIO(with_public_names(data)), _import_class).load()
-
-
-def without_code(data: bytes) -> bytes:
-    """Return an equivalent pickle that any Python can load, or raise Unreadable with the result of `find_code`."""
-    if not (code := find_code(data)):
-        return with_public_names(data)
-    try:
-        return pickle_without_stubs(load_with_stubs(data))
-    except Exception as error:
-        raise Unreadable(code) from (None if isinstance(error, Unreadable) else error)
+    return _StubbingUnpickler(io.BytesIO(data), _import_class).load()
 
 
 def pickle_without_stubs(value: Any) -> bytes:

@@ -33,7 +33,6 @@ from rayraft.machine.pickling.unpickling import ResultUnpickler, ShippedClasses,
 from rayraft.machine.sealed import Sealed, same
 from rayraft.ray.durable.script_classes import ScriptClasses, ScriptUnpickler, load_script_class
 from rayraft.workflows.values.classes import Classes
-from tests.machine.pickling.test_portable import find_interpreter
 from tests.machine.support import ask, restored, saved
 
 REFUSAL = "bytecode of another version of Python"
@@ -127,6 +126,15 @@ pickle.dump(reduced, sys.stdout.buffer)
 @pytest.fixture(scope="module", params=[minor for minor in range(10, 15) if (3, minor) != THIS_PYTHON])
 def minor(request: pytest.FixtureRequest) -> Any:
     return request.param
+
+
+def find_interpreter(minor: int) -> str:
+    """Return the path of a working Python 3 of this minor version, from pyenv or the ``PATH``, or skip the test."""
+    installed = [each for root in Path(sys.base_prefix).parents[:1] for each in root.glob(f"3.{minor}.*/bin/python")]
+    for candidate in filter(None, [*installed, shutil.which(f"python3.{minor}")]):
+        if subprocess.run([candidate, "-V"], capture_output=True, check=False).returncode == 0:
+            return str(candidate)
+    pytest.skip(f"Python 3.{minor} is not installed")
 
 
 def output_of(minor: int, program: str, directory: Path) -> Any:
