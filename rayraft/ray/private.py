@@ -19,6 +19,7 @@ from typing import Any, BinaryIO, ParamSpec
 import ray
 
 from rayraft.errors import RayraftError
+from rayraft.machine.pickling.stored_source import WithSource
 from rayraft.util.locks import new_rlock
 
 log = logging.getLogger("rayraft")
@@ -278,14 +279,15 @@ def dies_with_this_process(handle: Any) -> bool:
 @_private_api
 def _ray_pickle() -> Any:
     """Return Ray's copy of cloudpickle. Call it outside `_private_api`: a value can cause the same errors."""
-    _require(ray.cloudpickle, "dump")
+    _require(ray.cloudpickle, "CloudPickler")
     _require(ray.cloudpickle, "dumps")
     return ray.cloudpickle
 
 
 def class_dumper() -> Callable[[type, BinaryIO], None]:
     """Return a function that pickles a class as Ray does, so that a worker unifies it with the copies in calls."""
-    return _ray_pickle().dump  # type: ignore[no-any-return]
+    pickler = type("Pickler", (WithSource, _ray_pickle().CloudPickler), {})
+    return lambda cls, stream: pickler(stream).dump(cls)
 
 
 @_private_api

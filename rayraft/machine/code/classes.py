@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 import msgspec
@@ -29,6 +29,7 @@ from rayraft.machine.code.canonical import qualified_class_name
 from rayraft.machine.code.class_parts import is_by_value
 from rayraft.machine.code.fingerprint import matches_source
 from rayraft.machine.code.former_names import ModuleAndName
+from rayraft.machine.code.functions import used_globals
 from rayraft.machine.code.modules import (
     MAIN_MODULE,
     Sources,
@@ -39,6 +40,7 @@ from rayraft.machine.code.modules import (
     pack_sources,
     unpack_sources,
 )
+from rayraft.machine.code.script_text import statements_defining
 from rayraft.machine.pickling.by_value import class_copier, pickle_with_visitor, pickling_by_value
 from rayraft.machine.pickling.bytecode import stored_programs
 from rayraft.machine.pickling.unpicklable import unpicklable_member
@@ -113,12 +115,17 @@ def _pickle_with_sources(
     The sources cover the user's own modules and what they import.
     """
     modules: dict[str, None] = {}
+    used_names: set[str] = set()  # of the script
 
     def note_module(obj: Any) -> tuple[Any, ...] | None:
         with suppress(Exception):  # reading an attribute may raise anything
             module = obj.__name__ if isinstance(obj, ModuleType) else obj.__module__
             if isinstance(module, str):
                 modules[module] = None
+        if issubclass(type(obj), type) and getattr(obj, "__module__", None) == MAIN_MODULE:
+            used_names.add(obj.__qualname__.partition(".")[0])
+        elif type(obj) is FunctionType and obj.__globals__.get("__name__") == MAIN_MODULE:
+            used_names.update(used_globals(obj))
         return visit(obj)
 
     data = pickle_with_visitor(content, note_module)
@@ -127,7 +134,7 @@ def _pickle_with_sources(
     packages = {base.__module__.partition(".")[0] for base in bases} - {MAIN_MODULE, "builtins", "rayraft"}
     sources = collect_module_sources([*modules, *(base.__module__ for base in bases)], packages)
     if MAIN_MODULE in modules and (script := main_source()) is not None:
-        sources[MAIN_MODULE] = script
+        sources[MAIN_MODULE] = msgspec.structs.replace(script, text=statements_defining(used_names, script.text or ""))
     return data, modules, sources
 
 
@@ -300,6 +307,7 @@ def attach_sources(founding: bytes, cls: type, args: Sequence[Any], kwargs: Mapp
         sources = _pickle_with_sources(cls, (cls, args, kwargs))[2]
     except Exception:  # the class can still be shipped with the source of its own module
         sources = collect_module_sources([cls.__module__])
+        sources.pop(MAIN_MODULE, None)  # a script may hold secrets
     return with_attached_sources(founding, sources)
 
 

@@ -324,7 +324,7 @@ class _SourceHashes:
                 self._hash_variables(statement.body, prefix=f"{prefix}{statement.name}.")
             elif not isinstance(statement, (ast.FunctionDef, ast.AsyncFunctionDef)):
                 functions = self._functions_named_in(statement)
-                for name in _names_defined_by(statement):
+                for name in names_defined_by(statement):
                     dumps = definitions.setdefault(name, [])
                     dumps.append(ast.dump(statement))
                     dumps.extend(functions)
@@ -337,7 +337,7 @@ class _SourceHashes:
         return [self._functions[name] for name in sorted(names) if name in self._functions]
 
 
-def _names_defined_by(statement: ast.stmt) -> set[str]:
+def names_defined_by(statement: ast.stmt) -> set[str]:
     if isinstance(statement, (ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)):
         return {statement.name}
     return {node.id for node in ast.walk(statement) if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}

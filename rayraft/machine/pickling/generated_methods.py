@@ -28,7 +28,7 @@ def generate_methods(cls: type, attributes: dict[str, Any], is_stale: Callable[[
     if "__dataclass_fields__" in attributes:
         twin = _dataclass_twin(cls, attributes)
     elif "_fields" in attributes:
-        twin = collections.namedtuple(cls.__name__, attributes["_fields"], rename=True)  # type: ignore[misc]
+        twin = _named_tuple_twin(cls, attributes)
         attributes.pop("__classdictcell__", None)  # the body of a `NamedTuple`, which only its annotations have used
     else:
         return
@@ -47,6 +47,10 @@ def _function_of(member: Any) -> Any:
     return member.__func__ if type(member) in (staticmethod, classmethod) else member
 
 
+def _named_tuple_twin(cls: type, attributes: Mapping[str, Any]) -> type:
+    return collections.namedtuple(cls.__name__, attributes["_fields"], rename=True)
+
+
 def _dataclass_twin(cls: type, attributes: Mapping[str, Any]) -> type:
     """Return a new dataclass that inherits the same fields, so that no code of the user's runs."""
     fields, parameters = attributes["__dataclass_fields__"], attributes["__dataclass_params__"]
@@ -61,4 +65,4 @@ def _dataclass_twin(cls: type, attributes: Mapping[str, Any]) -> type:
     options = {name: getattr(parameters, name) for name in ("init", "repr", "eq", "order", "unsafe_hash", "frozen")}
     namespace = {"__module__": cls.__module__, "__doc__": cls.__name__}
     twin = type(cls.__name__, (type(cls.__name__, (), inherited),), namespace)
-    return dataclasses.dataclass(twin, slots="__slots__" in attributes, **options)  # type: ignore[no-any-return,call-overload]
+    return dataclasses.dataclass(twin, slots="__slots__" in attributes, **options)

@@ -98,8 +98,8 @@ def _parse(text: str) -> Any:
     return _compile(text, "<source>", ast.PyCF_ONLY_AST)
 
 
-def _parse_definition(source: SourceText) -> ast.stmt:
-    statement: ast.stmt
+def _parse_definition(source: SourceText) -> Any:
+    statement: Any
     if source.name == "<lambda>":
         [statement] = _parse(f"(\n{source.text}\n)").body
         return ast.increment_lineno(statement, source.line - 2)

@@ -8,6 +8,7 @@ file name or a comment. Only `GuardedUnpickler` uses the source, through `load_c
 import linecache
 import weakref
 import zlib
+from collections.abc import Iterable
 from functools import lru_cache
 from importlib.util import MAGIC_NUMBER
 from io import BytesIO
@@ -56,24 +57,45 @@ class _CodeWithSource:
 
 _pickled_forms = _ByIdentity[_CodeWithSource]()
 _outer_sources = _ByIdentity[SourceText]()  # of loaded code: the source of the function that it is, or is part of
+_sent_sources: dict[str, set[SourceText]] = {}  # by file name
 _shown_lines: dict[str, dict[int, str]] = {}  # what `linecache` has been given, by file name and line number
 _linecache_lock = new_rlock()
 
 
-class SourcePickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """Every pickler of data that is stored or sent derives from it."""
+class WithSource:
+    """A mixin for the pickler of cloudpickle, or of Ray's copy of it."""
 
     def _function_getnewargs(self, function: FunctionType) -> tuple[Any, ...]:
-        code, *rest = super()._function_getnewargs(function)
+        code, *rest = super()._function_getnewargs(function)  # type: ignore[misc]
         if is_placeholder(code):
             from rayraft.formats.foreign_code import describe
 
             return describe(code), *rest
         if (pickled := _pickled_forms.get(code)) is None:
-            outer = _outer_sources.get(code)
-            source = find_source(code, function.__globals__) if outer is None else find_nested_source(code, outer)
-            pickled = _pickled_forms.add(code, _CodeWithSource(code, source))
+            pickled = _pickled_forms.add(code, _CodeWithSource(code, source_of(function)))
         return pickled, *rest
+
+
+class SourcePickler(WithSource, cloudpickle.Pickler):  # type: ignore[misc]
+    """Every pickler of data that is stored or sent derives from it."""
+
+
+def source_of(function: FunctionType) -> SourceText:
+    code = function.__code__
+    if (outer := _outer_sources.get(code)) is not None:
+        return find_nested_source(code, outer)
+    for outer in [*_sent_sources.get(code.co_filename, ())]:
+        is_inside = outer.line <= code.co_firstlineno <= outer.line + outer.text.count("\n")
+        if is_inside and (source := find_nested_source(code, outer)).text:
+            return source
+    return find_source(code, function.__globals__)
+
+
+def add_sent_sources(stored: Iterable[tuple[Any, ...]]) -> None:
+    """Note the sources of functions that Ray has sent to this process, which may lack their file."""
+    for source in (SourceText(*each) for each in stored):
+        _sent_sources.setdefault(source.file, set()).add(source)
+        _show_in_tracebacks(source)
 
 
 def dumps_with_source(value: Any) -> bytes:

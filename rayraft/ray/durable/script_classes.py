@@ -1,9 +1,8 @@
 """Find the running code's version of a class that is defined in a script, for the instances in a stored state."""
 
 import io
-import pickle
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from types import FunctionType
@@ -12,9 +11,11 @@ from typing import Any, BinaryIO, NamedTuple
 from rayraft.errors import Unreadable
 from rayraft.formats.durable_methods import with_current_methods
 from rayraft.machine.code.former_names import ModuleAndName, classes_by_former_name, former_names
+from rayraft.machine.code.functions import underlying_functions, used_globals
 from rayraft.machine.code.modules import MAIN_MODULE
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.bytecode import guarded_loads
+from rayraft.machine.pickling.stored_source import add_sent_sources, source_of
 from rayraft.machine.pickling.unpickling import ClassMappingUnpickler, Skeleton
 from rayraft.ray import private
 from rayraft.ray.durable.declaration import DECLARATION_ATTRIBUTE
@@ -41,16 +42,19 @@ class ScriptClasses:
         pickles: dict[str, bytes] | None = None,
         ray_ids: Mapping[str, str] | None = None,
         renamed: Mapping[str, str] = {},
+        sources: Sequence[tuple[Any, ...]] = (),
     ) -> None:
         self._pickles = pickles  # by qualified name; None in the script's own process
         self._ray_ids = ray_ids  # by qualified name, which Ray does not send; None if no script has created the actor
         self._names = {ray_id: name for name, ray_id in (ray_ids or {}).items()}
         self._renamed = renamed  # qualified names, by former name with its module
+        self._sources = sources  # of the script's functions that Ray sends, which the state may come to hold
+        add_sent_sources(sources)
 
     def __reduce__(self) -> tuple[Any, ...]:
         if self._pickles is None:
             return ScriptClasses, _collect_script_classes()
-        return ScriptClasses, (self._pickles, self._ray_ids, self._renamed)
+        return ScriptClasses, (self._pickles, self._ray_ids, self._renamed, self._sources)
 
     def identify(self, cls: type) -> tuple[Any, ...]:
         """Return the fields of an `Identity`."""
@@ -103,7 +107,7 @@ class ScriptClasses:
         if (present := private.class_with_id((self._ray_ids or {}).get(name, ""))) is not None:
             return present
         with suppress(Exception):  # the class was not sent, or needs a package that only the driver has
-            return pickle.loads((self._pickles or {})[name])  # type: ignore[no-any-return]
+            return guarded_loads((self._pickles or {})[name])  # type: ignore[no-any-return]
         return None
 
 
@@ -188,7 +192,26 @@ def _collect_script_classes() -> tuple[Any, ...]:
         _is_collecting.reset(token)
     ray_ids = {name: ray_id for name, cls in classes.items() if (ray_id := private.id_of_class(cls))}
     renamed = {".".join(former): name for name, cls in classes.items() for former in former_names([cls])}
-    return pickles, ray_ids, renamed
+    return pickles, ray_ids, renamed, _sources_of(classes.values())
+
+
+def _sources_of(classes: Iterable[type]) -> list[tuple[Any, ...]]:
+    """Return the sources of the methods of these classes, and of the script's functions that those call."""
+    members = [member for cls in classes for member in vars(cls).values()]
+    functions: dict[FunctionType, None] = {}
+    for member in members:  # grows during iteration
+        for function in _functions_behind(member):
+            if function not in functions and function.__globals__.get("__name__") == MAIN_MODULE:
+                functions[function] = None
+                members += [each for each in used_globals(function).values() if type(each) is FunctionType]
+    return [tuple(source) for source in map(source_of, functions) if source.text]
+
+
+def _functions_behind(member: Any) -> list[FunctionType]:
+    try:
+        return [*underlying_functions(member)]
+    except Exception:  # a class attribute may raise anything when it is inspected
+        return []
 
 
 def _script_classes() -> Iterator[tuple[str, type]]:
