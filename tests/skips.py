@@ -10,7 +10,6 @@ import pytest
 ALLOWED_SKIPS = (
     r"Python 3\.\d+ is not installed",
     r"set (KUBERAY_CRDS|RAYRAFT_SCENARIOS|RAYRAFT_HISTORIES)",
-    r"it holds bytecode of Python 3\.11",
     r"it needs the syntax of Python 3\.15",  # `make test-next` runs these tests
     r"this Python has no (ray|rocksdict|psutil)",  # and skips these
     r"Linux 6\.\d+|netem is not available",

@@ -10,8 +10,10 @@ from rayraft.client.handle import Handle
 from rayraft.client.waiting import LazyCall, WaitGenerator
 from rayraft.coordination.coordinator_check import check_coordinator
 from rayraft.errors import Unreadable
+from rayraft.formats.stored_names import hashing_as_older_worker
 from rayraft.machine.calls import unwrap_result
 from rayraft.machine.code.former_names import former_names
+from rayraft.machine.code.modules import MAIN_MODULE
 from rayraft.machine.coordination.part_keys import SEALED_PART, class_name, part_key
 from rayraft.machine.hashing.digest import digest_of
 from rayraft.machine.pickling.arguments import seal_argument
@@ -45,15 +47,21 @@ def seal_ids(method: str, place: str, ids: Iterable[Any]) -> list[Any]:
         key = part_key(each, lambda kind: classes.setdefault(kind, class_name(kind)))
         if key is each or not place.startswith("progress/"):
             return key
-        return SEALED_PART, key, seal_payload(method, each), *_former_keys(each, [*classes])
+        return SEALED_PART, key, seal_payload(method, each), *_former_keys(each, key, [*classes])
 
     return [seal(each) for each in ids]
 
 
-def _former_keys(part: Any, classes: list[type]) -> list[Hashable]:
-    """Return the keys that a part had before any of the classes in its key were renamed."""
+def _former_keys(part: Any, key: Hashable, classes: list[type]) -> list[Hashable]:
+    """Return the keys that a part had before any of its classes were renamed, or in an older pool worker."""
     _, *namings = product(*([class_name(kind), *former_names([kind])] for kind in classes))
-    return [part_key(part, dict(zip(classes, names, strict=True)).__getitem__) for names in namings]
+    keys = [part_key(part, dict(zip(classes, names, strict=True)).__getitem__) for names in namings]
+    if any(kind.__module__ == MAIN_MODULE for kind in classes):
+        with hashing_as_older_worker():
+            older = part_key(part)
+        if older != key:  # it contains a digest
+            keys.append(older)
+    return keys
 
 
 def decode_value(coordinator: Handle, frozen: Any, key: Hashable = None) -> Any:

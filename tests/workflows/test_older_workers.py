@@ -55,6 +55,18 @@ def test_value_equals_its_copy_except_in_an_older_log(
     assert not same(Sealed(stored), Sealed(cloudpickle.dumps(current(2), 5)))
 
 
+def test_finished_parts_stay_finished(define_in: DefineClass, coordinator: Any) -> None:
+    def process(cls: Any, count: int) -> list[int]:
+        numbers = []
+        for part in rayraft.Progress(coordinator, "parts", items=[cls(number) for number in range(count)]):
+            with part:
+                numbers.append(part.key.number)
+        return numbers
+
+    assert process(define_in("__mp_main__"), 2) == [0, 1]
+    assert process(define_in("__main__"), 3) == [2]
+
+
 def handle_items() -> Any:
     cls = sys.modules["__main__"].Item
     handle(cls(1))
