@@ -7,7 +7,8 @@ from typing import Any
 
 def path_by_parts(value: Any) -> Any:
     """A stand-in for `digest_of`."""
-    return _stand_in_class(type(value))(value.parts) if issubclass(type(value), PurePath) else value
+    kind: type = type(value)
+    return _stand_in_class(kind)(value.parts) if issubclass(kind, PurePath) else value
 
 
 class _Parts:

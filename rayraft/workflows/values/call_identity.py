@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from enum import Enum
-from functools import partial, reduce
+from functools import partial
 from hashlib import blake2b
 from itertools import chain
 from operator import length_hint
@@ -32,17 +32,15 @@ HASH_BYTES: Final = 8
 _MAX_TREE_ITEMS, _MAX_TREE_LENGTH = 2_000_000, 64 << 20
 
 
-class OlderForm(NamedTuple):
-    """How a stored hash may have enum members and paths, whose pickles depend on the version of Python."""
-
-    converters: tuple[Convert, ...]
-
-    def __call__(self, value: Any) -> Any:
-        return reduce(lambda converted, convert: convert(converted), self.converters, value)
+def _convert_in_turn(converters: tuple[Convert, ...], value: Any) -> Any:
+    for convert in converters:
+        value = convert(value)
+    return value
 
 
-OLDER_FORMS: Final = tuple(
-    OlderForm((*pickled, *content))
+# How a stored hash may have enum members and paths, whose pickles depend on the version of Python.
+OLDER_FORMS: Final[tuple[Convert, ...]] = tuple(
+    partial(_convert_in_turn, (*pickled, *content))
     for pickled in ((enum_by_name,), (path_by_parts,), (enum_by_name, path_by_parts))
     for content in ((content_of,), ())
 )

@@ -18,7 +18,7 @@ from typing import Any, Final
 from rayraft.formats.stored_names import pickled_under_stored_name
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.arguments import PICKLE_PROTOCOL, PLAIN_TYPES, ValuePickler
-from rayraft.machine.pickling.bytecode import is_placeholder
+from rayraft.machine.pickling.stored_source import is_placeholder
 from rayraft.machine.pickling.unpickling import (
     LOADS_OVERRIDE,
     ClassMappingUnpickler,
