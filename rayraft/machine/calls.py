@@ -11,6 +11,7 @@ by value, with its code, instead of by name.
 """
 
 import io
+import linecache
 import logging
 import pickle
 import struct
@@ -29,6 +30,7 @@ from rayraft import errors
 from rayraft.errors import BadCall, CommandFailed, RayraftError, Unreadable, UnreadableException
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.code.former_names import ModuleAndName
+from rayraft.machine.code.modules import StoredSourceLoader
 from rayraft.machine.code.purpose import Purpose
 from rayraft.machine.pickling.argument_pickler import (
     CallPickler,
@@ -193,7 +195,7 @@ def _safe_str(error: BaseException) -> str:
 def format_traceback(error: BaseException) -> str:
     """Format the innermost frames of ``error``'s traceback, excluding the frame that caught it.
 
-    Source lines are omitted: reading the files takes ten times as long, and nodes may not have them.
+    Source lines are shown only for code whose text is in memory: reading files takes ten times as long.
     """
     lines: deque[str] = deque(maxlen=_MAX_TRACEBACK_FRAMES)
     trace = error.__traceback__
@@ -202,8 +204,19 @@ def format_traceback(error: BaseException) -> str:
     while trace is not None:
         code = trace.tb_frame.f_code
         lines.append(f'  File "{code.co_filename}", line {trace.tb_lineno}, in {code.co_name}')
+        if text := _source_line(trace.tb_frame.f_globals, code.co_filename, trace.tb_lineno):
+            lines[-1] += f"\n    {text}"
         trace = trace.tb_next
     return "\n".join(lines)[-_MAX_TRACEBACK_CHARS:]
+
+
+def _source_line(variables: Mapping[str, Any], file: str, number: int | None) -> str:
+    loader = variables.get("__loader__")
+    if type(loader) is StoredSourceLoader and loader.path == file:  # the file may have been edited since
+        lines = loader.lines
+    else:
+        lines = linecache.getlines(file) if len(linecache.cache.get(file, ())) > 1 else []
+    return lines[number - 1].strip() if number and number <= len(lines) else ""
 
 
 class Pickled:

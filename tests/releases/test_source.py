@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from rayraft.machine.api.context import APPLY_CONTEXT
-from rayraft.machine.calls import decode_results, encode_call, unwrap_result
+from rayraft.machine.calls import decode_results, encode_call, format_traceback, unwrap_result
 from rayraft.machine.code.classes import load_initial_class
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.pickling.arguments import pickle_value
@@ -85,6 +85,7 @@ def test_a_traceback_shows_the_cell_and_its_line(sample: dict[str, Any]) -> None
         shop.share(0)
     frame = traceback.extract_tb(raised.tb)[-1]
     assert (frame.filename, frame.line) == (CELL, "return self.total() / parts")
+    assert format_traceback(raised.value) == f'  File "{CELL}", line {frame.lineno}, in share\n    {frame.line}'
 
 
 def test_a_scripts_values_work_and_can_be_stored_again(sample: dict[str, Any]) -> None:

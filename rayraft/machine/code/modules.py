@@ -17,7 +17,7 @@ import sys
 import sysconfig
 import zlib
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from functools import cache
+from functools import cache, cached_property
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import decode_source, spec_from_file_location
 from pathlib import Path
@@ -357,6 +357,10 @@ class StoredSourceLoader(SourceFileLoader):
     def __init__(self, name: str, path: str, source: Source) -> None:
         super().__init__(name, path)
         self.source = source
+
+    @cached_property
+    def lines(self) -> list[str]:
+        return (self.source.text or "").split("\n")
 
     def get_source(self, fullname: str) -> str:
         if self.source.text is not None:

@@ -343,7 +343,7 @@ def _repeat_failure(call: Call, failure: Outcome) -> Iterator[Any]:
 
 def _wrap_constructor(cls: type, is_actor: bool) -> Method:
     constructor = inspect.getattr_static(cls, "__init__")
-    script_classes = ScriptClasses()
+    script_classes = ScriptClasses(actor_class=cls)
 
     def construct(self: Any, /, *args: Any, **kwargs: Any) -> None:
         with inside_call(), loading.constructing(self, constructor, args, kwargs) as construction:

@@ -43,7 +43,9 @@ class ScriptClasses:
         ray_ids: Mapping[str, str] | None = None,
         renamed: Mapping[str, str] = {},
         sources: Sequence[tuple[Any, ...]] = (),
+        actor_class: type = object,
     ) -> None:
+        self._actor_class = actor_class  # only the script's own process needs it
         self._pickles = pickles  # by qualified name; None in the script's own process
         self._ray_ids = ray_ids  # by qualified name, which Ray does not send; None if no script has created the actor
         self._names = {ray_id: name for name, ray_id in (ray_ids or {}).items()}
@@ -53,7 +55,7 @@ class ScriptClasses:
 
     def __reduce__(self) -> tuple[Any, ...]:
         if self._pickles is None:
-            return ScriptClasses, _collect_script_classes()
+            return ScriptClasses, _collect_script_classes(self._actor_class)
         return ScriptClasses, (self._pickles, self._ray_ids, self._renamed, self._sources)
 
     def identify(self, cls: type) -> tuple[Any, ...]:
@@ -173,7 +175,7 @@ class _LimitedBuffer(io.BytesIO):
         return super().write(data)
 
 
-def _collect_script_classes() -> tuple[Any, ...]:
+def _collect_script_classes(actor_class: type) -> tuple[Any, ...]:
     """Return the arguments of `ScriptClasses`. Each class has its own pickle, so a worker loads only what it needs."""
     if _is_collecting.get() or private.is_ray_worker():  # a class refers to the actor's class, or there is no script
         return ({},)
@@ -192,7 +194,7 @@ def _collect_script_classes() -> tuple[Any, ...]:
         _is_collecting.reset(token)
     ray_ids = {name: ray_id for name, cls in classes.items() if (ray_id := private.id_of_class(cls))}
     renamed = {".".join(former): name for name, cls in classes.items() for former in former_names([cls])}
-    return pickles, ray_ids, renamed, _sources_of(classes.values())
+    return pickles, ray_ids, renamed, _sources_of([*actor_class.__mro__, *classes.values()])
 
 
 def _sources_of(classes: Iterable[type]) -> list[tuple[Any, ...]]:
