@@ -17,6 +17,7 @@ ALWAYS = {"errors", "formats", "util", "versions"}
 # A reader of an earlier format belongs to the layer that it reads for. The rest of `formats/` is at the bottom.
 LAYER_OF_READER = {
     "formats.actor_handles": "machine",
+    "formats.enum_names": "machine",
     "formats.foreign_code": "machine",
     "formats.initial_class": "ray",
     "formats.keyvalue_1": "machine",

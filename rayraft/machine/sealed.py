@@ -6,7 +6,7 @@ Nodes need no class, module or Ray cluster to hold a sealed value, so commands c
 import io
 import pickle
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import lru_cache
 from pathlib import PurePosixPath, PureWindowsPath
 from typing import Any
@@ -18,7 +18,7 @@ from rayraft.formats.stored_names import OLDER_WORKER_SCRIPT, stored_name
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.hashing.digest import digest_of, register_bytes_wrapper
-from rayraft.machine.wire.requests import COMPARISON_RULES, RECOVERY_RULES
+from rayraft.machine.wire.requests import COMPARISON_RULES, RECOVERY_RULES, RECOVERY_RULES
 
 # Standard library types, which every node has. They compare and add exactly as they do on the client.
 _STANDARD_TYPES = {
@@ -134,10 +134,13 @@ _FUNCTION_BUILDERS: dict[str, Callable[..., Any]] = {
 class _OutlineUnpickler(pickle.Unpickler):
     """Imports only standard library types, so that the result is the same on every node."""
 
-    def __init__(self, data: bytes) -> None:
+    def __init__(self, data: bytes, replacements: Mapping[ModuleAndName, Any] = {}) -> None:
         super().__init__(io.BytesIO(data))
+        self._replacements = replacements
 
     def find_class(self, module: str, name: str) -> Any:
+        if (module, name) in self._replacements:
+            return self._replacements[module, name]
         if name in _STANDARD_TYPES.get(module, ()):
             return super().find_class(module, name)
         if module == "cloudpickle.cloudpickle" and name in _CLASS_BUILDERS:
@@ -179,10 +182,14 @@ def same(held: Any, expected: Any) -> bool:
     Standard types are compared with ``==``. Other objects are equal if they have the same class and content. This
     includes arrays and data frames, for which ``==`` is elementwise.
     """
-    if type(held) is Sealed and type(expected) is Sealed and held.data == expected.data:
-        return True
+    replacements: Mapping[ModuleAndName, Any] = {}
+    if type(held) is Sealed and type(expected) is Sealed:
+        if not APPLY_CONTEXT.predates(RECOVERY_RULES):
+            expected, replacements = _with_enum_builders(expected)
+        if held.data == expected.data:
+            return True
     if type(held) is Sealed or type(expected) is Sealed:
-        held, expected = _comparable_form(held), _comparable_form(expected)
+        held, expected = _comparable_form(held, replacements), _comparable_form(expected, replacements)
     try:
         differ = held != expected
         if isinstance(differ, bool) or getattr(differ, "shape", None) == ():  # NumPy has its own bool type
@@ -195,12 +202,22 @@ def same(held: Any, expected: Any) -> bool:
         return False
 
 
-def _comparable_form(value: Any) -> Any:
+def _with_enum_builders(expected: Sealed) -> tuple[Sealed, Mapping[ModuleAndName, Any]]:
+    """Return the value without the names of its enum members, and the functions that build them by name."""
+    from rayraft.formats.enum_names import member_builders, split_member_values
+
+    data, pickled_values = split_member_values(expected.data)
+    values = _comparable_form(Sealed(pickled_values), {}) if pickled_values else None
+    return Sealed(data), member_builders(values, stub_for_class) if type(values) is dict else {}
+
+
+def _comparable_form(value: Any, replacements: Mapping[ModuleAndName, Any]) -> Any:
     """Return a value in a form that every node can build, with `PickleOutline` for nonstandard objects.
 
     Values stored by a version without `Sealed` are live objects.
     """
     try:
-        return _OutlineUnpickler(value.data if type(value) is Sealed else cloudpickle.dumps(value, 5)).load()
+        data = value.data if type(value) is Sealed else cloudpickle.dumps(value, 5)
+        return _OutlineUnpickler(data, replacements).load()
     except Exception:  # equal only to identical bytes
         return value

@@ -74,7 +74,13 @@ def seal_argument(
         return argument
     try:
         if not seal_values:
-            return argument if is_flat_container(argument) else Sealed(dumps(argument))
+            if is_flat_container(argument):
+                return argument
+            if method == "compare_and_swap" and name in (1, "expected"):
+                from rayraft.formats.enum_names import pickled_member_values
+
+                return Sealed(dumps(argument) + pickled_member_values(argument, dumps))
+            return Sealed(dumps(argument))
         if not isinstance(argument, Mapping):
             return argument
         return {key: value if type(value) in PLAIN_TYPES else Sealed(dumps(value)) for key, value in argument.items()}
