@@ -21,6 +21,7 @@ from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.wire.requests import RECOVERY_RULES
 
 _MARKER: Final = b"rayraft: foreign code\0"  # starts the constant of a placeholder
+_STORED_AS_BYTECODE: Final = "was stored as the bytecode of another version of Python"
 _CONSTANTS: Final = 7  # their position among the arguments of `CodeType`
 _ARGUMENT_COUNT_3_10: Final = 16
 # Since Python 3.14, a small integer is the argument of an instruction. The number of RESUME tells that version.
@@ -157,12 +158,32 @@ def refuse_foreign_code(held: bytes) -> NoReturn:
     raise (ClassNotLoadable if stops_node else Unreadable)(describe_missing(stored.qualified_name or stored.name))
 
 
+class UnreadableValue:
+    """Stands in a result for a stored value whose unpickling calls a placeholder. Any use raises Unreadable."""
+
+    def __init__(self, reason: str) -> None:
+        self._reason = reason
+
+    def __repr__(self) -> str:
+        return "<a value that needs the bytecode of another version of Python>"
+
+    def _refuse(self, *args: Any, **kwargs: Any) -> NoReturn:
+        raise Unreadable(self._reason)
+
+    __getattr__ = __call__ = __bool__ = __eq__ = __hash__ = __iter__ = __getitem__ = __reduce_ex__ = _refuse
+
+
+def is_about_missing_code(error: Unreadable) -> bool:
+    return _STORED_AS_BYTECODE in str(error)
+
+
 def describe_missing(name: str) -> str:
     return (
-        f"{name} was stored as the bytecode of another version of Python, which Python "
+        f"{name} {_STORED_AS_BYTECODE}, which Python "
         f"{sys.version_info.major}.{sys.version_info.minor} cannot run, and this program does not define it as it was. "
-        "The data is intact. Open it with the unedited script or notebook, or replace that value under rayraft 2.0.0 "
-        "and the old Python, with plain data or with a function from a module"
+        "The data is intact. Open it with the unedited script or notebook, or store that value again. Otherwise, take "
+        "a copy of the data from before the upgrade, and replace the value under rayraft 2.0.0 and the old Python with "
+        "plain data or a function from a module"
     )
 
 

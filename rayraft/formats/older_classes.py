@@ -1,9 +1,11 @@
 """Give a class that an earlier version of Python has pickled what the standard library has added to it since."""
 
 from annotationlib import ForwardRef
+from dataclasses import make_dataclass
 from types import get_original_bases, new_class
 from typing import Any
 
+_DATACLASS_REPLACE = vars(make_dataclass("Empty", []))["__replace__"]
 _OLD_PROTOCOL_HOOK = "Protocol.__init_subclass__.<locals>._proto_hook"  # until Python 3.11
 
 
@@ -11,6 +13,8 @@ def add_current_attributes(cls: type, attributes: dict[str, Any]) -> None:
     """Update the pickled ``attributes`` of a class."""
     if "_replace" in attributes and issubclass(cls, tuple):
         attributes.setdefault("__replace__", attributes["_replace"])
+    if "__dataclass_fields__" in attributes:
+        attributes.setdefault("__replace__", _DATACLASS_REPLACE)
     if getattr(attributes.get("__subclasshook__"), "__qualname__", "") == _OLD_PROTOCOL_HOOK:
         del attributes["__subclasshook__"]
     if vars(cls).get("_is_protocol") and "__protocol_attrs__" not in attributes:

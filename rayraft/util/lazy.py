@@ -91,6 +91,8 @@ def load_everything() -> None:
     with import_module("rayraft.ray.process.priority").raylet_priority():
         _bind_public_names(with_ray=True)
         import_module("rayraft.ray.workflows.workers")  # installs the workflow backend
+        for reader in ("enum_names", "older_classes", "older_functions"):  # a command may meet older data
+            import_module(f"rayraft.formats.{reader}")
     _is_fully_loaded = True
 
 
