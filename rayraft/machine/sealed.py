@@ -18,7 +18,7 @@ from rayraft.formats.stored_names import OLDER_WORKER_SCRIPT, stored_name
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.hashing.digest import digest_of, register_bytes_wrapper
-from rayraft.machine.wire.requests import COMPARISON_RULES, RECOVERY_RULES, RECOVERY_RULES
+from rayraft.machine.wire.requests import COMPARISON_RULES, RECOVERY_RULES
 
 # Standard library types, which every node has. They compare and add exactly as they do on the client.
 _STANDARD_TYPES = {

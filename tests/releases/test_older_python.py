@@ -49,7 +49,8 @@ def opened(snapshot: bytes, cell: str = CELL) -> NodeMachine:
 
 
 def swap(store: Any, key: str, expected: Any) -> bool:
-    call = encode_call("compare_and_swap", (key, expected, None), {}, rayraft.KeyValue.__rayraft_sealed__["compare_and_swap"])
+    sealed = rayraft.KeyValue.__rayraft_sealed__["compare_and_swap"]
+    call = encode_call("compare_and_swap", (key, expected, None), {}, sealed)
     return unwrap_result(*decode_results(store.apply(pack_calls([call]))))
 
 

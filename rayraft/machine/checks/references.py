@@ -13,7 +13,6 @@ from rayraft.machine.code.fingerprint import modules_imported_by
 from rayraft.machine.code.functions import (
     closure_values,
     nested_code_objects,
-    parse_source,
     underlying_functions,
     used_globals,
 )
@@ -149,7 +148,7 @@ def _origins(text: str, module: str, is_package: bool) -> dict[str, list[tuple[s
     origins: dict[str, list[tuple[str, str]]] = {}
     package = module if is_package else module.rpartition(".")[0]
     with suppress(SyntaxError, ValueError, RecursionError):
-        for statement in _statements(parse_source(text)):
+        for statement in _statements(ast.parse(text)):
             if isinstance(statement, ast.ImportFrom):
                 [origin] = modules_of_from_import(package, statement.level, statement.module or "", ())
                 for alias in statement.names:

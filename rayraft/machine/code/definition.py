@@ -9,7 +9,6 @@ stored stamps ignore them, so counting them loses stored keys and makes replicas
 """
 
 import os
-import sys
 from collections.abc import Callable, Mapping
 from enum import Enum
 from types import FunctionType, ModuleType
@@ -139,12 +138,10 @@ def _attributes(cls: type) -> dict[str, Any]:
 
 def _body_digest(cls: type) -> bytes:
     attributes = _attributes(cls)
-    # Since Python 3.14, stored stamps omit the annotations.
-    fields = [*vars(cls).get("__annotations__", ())] if sys.version_info < (3, 14) else []
     members = {member._name_: member._value_ for member in cls} if issubclass(cls, Enum) else {}
     scalars = {name: value for name, value in attributes.items() if type(value) in PLAIN_TYPES}
     methods = [(name, each) for name, value in attributes.items() for each in underlying_functions(value)]
-    return digest_of(_portable([fields, members, scalars, methods]))[:8]
+    return digest_of(_portable([[], members, scalars, methods]))[:8]  # stored stamps include the empty list
 
 
 def _portable(value: Any, enclosing: tuple[int, ...] = ()) -> Any:

@@ -13,7 +13,6 @@ from rayraft.machine.code.functions import (
     closure_values,
     mentioned_names,
     nested_code_objects,
-    parse_source,
     underlying_functions,
     used_globals,
 )
@@ -303,7 +302,7 @@ class _SourceHashes:
     def __init__(self, source: Source) -> None:
         self.values: dict[str, str] = {}
         try:
-            tree = parse_source(source.text or "")
+            tree = ast.parse(source.text or "")
         except SyntaxError, ValueError:
             tree = ast.Module([], [])
         for node in ast.walk(tree):

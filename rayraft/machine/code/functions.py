@@ -14,22 +14,14 @@ from typing import Any
 
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.user_class import MARK_ATTRIBUTE
-from rayraft.util.locks import new_lock
 
 CONSTRUCTORS = frozenset({"__new__", "__init__", "__post_init__", "__attrs_post_init__", "model_post_init"})
-_parse_lock = new_lock()
-
-
-def parse_source(text: str) -> ast.Module:
-    """A thread-safe `ast.parse`. Before Python 3.11.5, concurrent calls raise SystemError."""
-    with _parse_lock:
-        return ast.parse(text)
 
 
 def function_syntax_tree(function: Any) -> ast.Module:
     """Return a function's parsed source, or an empty module if it is unavailable or only part of a line."""
     try:
-        return parse_source(textwrap.dedent(inspect.getsource(getattr(function, "__code__", None))))  # type: ignore[arg-type]
+        return ast.parse(textwrap.dedent(inspect.getsource(getattr(function, "__code__", None))))  # type: ignore[arg-type]
     except OSError, TypeError, SyntaxError:
         return ast.Module([], [])
 

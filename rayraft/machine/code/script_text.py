@@ -8,7 +8,6 @@ import ast
 from collections.abc import Collection
 
 from rayraft.machine.code.fingerprint import names_defined_by
-from rayraft.machine.code.functions import parse_source
 
 _FUNCTIONS = ast.FunctionDef, ast.AsyncFunctionDef
 
@@ -16,7 +15,7 @@ _FUNCTIONS = ast.FunctionDef, ast.AsyncFunctionDef
 def statements_defining(names: Collection[str], script: str) -> str:
     """Return the top-level statements that define these classes and variables, and the functions that they name."""
     try:
-        body = parse_source(script).body
+        body = ast.parse(script).body
     except SyntaxError, ValueError:  # the file was edited since it ran
         return ""
     kept = [each for each in body if not isinstance(each, _FUNCTIONS) and not names_defined_by(each).isdisjoint(names)]

@@ -480,6 +480,7 @@ class ResultUnpickler(ClassMappingUnpickler):
     """
 
     _local_classes: dict[str, tuple[Any, type | None]] = {}  # noqa: RUF012
+    _last_failure: tuple[Any, Unreadable] | None = None  # the stand-in for a sealed value, and its error
 
     def __init__(self, data: bytes | list[Part]) -> None:
         super().__init__(_open_result(data), _imported_class)
@@ -488,9 +489,27 @@ class ResultUnpickler(ClassMappingUnpickler):
 
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) == ("_pickle", "loads"):  # a sealed value
-            return _ResultLoader().load
+            return partial(self._load_sealed, _ResultLoader())
         self.last_class_looked_up = module, name
         return open_if_possible if (module, name) == _FOREIGN_CLASS else super().find_class(module, name)
+
+    def _load_value(self) -> Any:
+        value = super()._load_value()
+        if self._last_failure is not None and value is self._last_failure[0]:  # there is nothing else to return
+            raise self._last_failure[1]
+        return value
+
+    def _load_sealed(self, loader: _ResultLoader, data: bytes) -> Any:
+        """A value that needs another Python's code fails alone, so that a result such as a scan has the others."""
+        try:
+            return loader.load(data)
+        except Unreadable as error:
+            from rayraft.formats.foreign_code import UnreadableValue, is_about_missing_code
+
+            if not is_about_missing_code(error):
+                raise
+            self._last_failure = UnreadableValue(str(error)), error
+            return self._last_failure[0]
 
     def _create_class(self, skeleton: Skeleton) -> Any:
         rename_script_so_far()
@@ -535,7 +554,7 @@ def _matching_classes(made: type, is_foreign: bool) -> Iterator[type]:
     if "__slots__" in vars(made) and hasattr(made, "__setstate__"):
         # A frozen dataclass with slots has a namesake without them, which cannot load its instances.
         here = [cls for cls in here if hasattr(cls, "__setstate__")]
-    has_fields = sys.version_info < (3, 14) or bool(annotations_of(made))  # stored pickles of 3.14 may lack them
+    has_fields = bool(annotations_of(made))  # stored pickles of 3.14 may lack them
     structure = _portable_class_structure if is_foreign else partial(_class_structure, has_fields=has_fields)
     shape = structure(made)
     others = (cls for cls in here if isinstance(cls, type) and cls is not made and cls.__name__ == made.__name__)

@@ -45,7 +45,6 @@ def test_enum_with_its_own_reducer_is_hashed_by_it() -> None:
     assert digest_of(Sentinel.A) != digest_of(Sentinel.B)
 
 
-@pytest.mark.skipif(not hasattr(enum, "StrEnum"), reason="it needs the flags of Python 3.11")
 def test_hashes_stored_on_python_3_11_2_are_reproduced() -> None:
     assert digest_of(VALUE, enum_by_name).hex() == ON_PYTHON_3_11_2
 
