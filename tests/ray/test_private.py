@@ -80,7 +80,7 @@ def test_missing_api_is_an_error_that_names_the_version_and_a_remedy(name: str) 
         patch.setattr(private, "ray", SimpleNamespace(__version__="99"))
         for module in [name for name in sys.modules if name.partition(".")[0] == "ray"]:
             patch.setitem(sys.modules, module, None)
-        with pytest.raises(private.UnsupportedRay, match=r"Ray 99 lacks .* `pip install 'ray>=2\.54"):
+        with pytest.raises(private.UnsupportedRay, match=r"Ray 99 lacks .* `pip install 'ray>=2\.55"):
             function(*[None for each in parameters if each.default is each.empty])
 
 
