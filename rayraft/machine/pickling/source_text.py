@@ -19,6 +19,7 @@ from types import CodeType
 from typing import Any, Final, NamedTuple
 
 from rayraft.util.locks import new_rlock
+from rayraft.util.per_process import PerProcess
 
 type Scope = tuple[str, ...]  # the enclosing definitions, outermost first, such as ("class Shop", "def total")
 type _Definition = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda | ast.ClassDef
@@ -28,7 +29,7 @@ _CO_METHOD: Final = 0x8000000
 _SCOPE_FLAGS: Final = CO_NESTED | _CO_METHOD  # they do not change how code runs
 _FUTURE_FLAGS: Final[int] = __future__.annotations.compiler_flag | __future__.barry_as_FLUFL.compiler_flag
 _INVALID_TEXT: Final = SyntaxError, ValueError, RecursionError
-_compiler_lock = new_rlock()  # the filters of `warnings` are global
+_compiler_lock = PerProcess(new_rlock)  # the filters of `warnings` are global
 
 
 class SourceText(NamedTuple):
@@ -90,7 +91,7 @@ def _nested(code: CodeType) -> list[CodeType]:
 
 
 def _compile(source: str | ast.Module, file: str, flags: int) -> Any:
-    with _compiler_lock, warnings.catch_warnings(action="ignore"):  # the user has seen them when the code first ran
+    with _compiler_lock(), warnings.catch_warnings(action="ignore"):  # the user has seen them when the code first ran
         return compile(source, file, "exec", flags, dont_inherit=True)
 
 

@@ -20,6 +20,7 @@ import cloudpickle
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.source_text import SourceText, compile_source, find_nested_source, find_source
 from rayraft.util.locks import new_rlock
+from rayraft.util.per_process import PerProcess
 
 PLACEHOLDER_NAMES = "__import__", "refuse_foreign_code"  # the first that the code of a placeholder uses
 
@@ -59,7 +60,7 @@ _pickled_forms = _ByIdentity[_CodeWithSource]()
 _outer_sources = _ByIdentity[SourceText]()  # of loaded code: the source of the function that it is, or is part of
 _sent_sources: dict[str, set[SourceText]] = {}  # by file name
 _shown_lines: dict[str, dict[int, str]] = {}  # what `linecache` has been given, by file name and line number
-_linecache_lock = new_rlock()
+_linecache_lock = PerProcess(new_rlock)
 
 
 class WithSource:
@@ -134,7 +135,7 @@ def _show_in_tracebacks(source: SourceText) -> str:
     if not source.text:
         return source.file if source.file.startswith("<") else f"{source.file} (no source)"
     lines = dict(enumerate(source.text.split("\n"), source.line))
-    with _linecache_lock:
+    with _linecache_lock():
         if source.file not in _shown_lines and linecache.getlines(source.file):
             if all(line.strip() in linecache.getline(source.file, number) for number, line in lines.items()):
                 return source.file

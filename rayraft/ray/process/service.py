@@ -8,7 +8,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
-import cloudpickle
 import msgspec
 
 from rayraft.client.requests.leader_discovery import View
@@ -23,6 +22,7 @@ from rayraft.machine.code.initial_arguments import plain_arguments
 from rayraft.machine.code.migration import NewAttributes, UnpicklableAttributes, new_attributes
 from rayraft.machine.disk.rows import RowStore, current_rows
 from rayraft.machine.pickling.fidelity.losses import LossCounts
+from rayraft.machine.pickling.stored_source import dumps_with_source
 from rayraft.machine.pickling.unpickling import loads_call
 from rayraft.machine.user_code import UserCall
 from rayraft.machine.wire.requests import Status, reply
@@ -223,7 +223,7 @@ class NodeService:
             if shard.initial_shard_count
             else {}
         )
-        return known, cloudpickle.dumps(machine.instance.routes)
+        return known, dumps_with_source(machine.instance.routes)
 
     def prepare_upgrade(self, packed: bytes) -> int:
         """Test an upgrade to the class in ``packed`` on a copy of the state, and return the current class version.

@@ -8,8 +8,6 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
-import cloudpickle
-
 from rayraft.archive.upload.source import ArchiveStatus
 from rayraft.client.config import ClientConfig
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle, client_of, group_of, provider_of, timeout_of
@@ -17,6 +15,7 @@ from rayraft.coordination.workflow_scope import not_in_workflows
 from rayraft.errors import ArchiveUnavailable, BadConfiguration, NoQuorum, NoSuchGroup, RayraftError
 from rayraft.machine.api.decorators import marked_methods, method_route
 from rayraft.machine.calls import encode_call
+from rayraft.machine.pickling.bytecode import guarded_loads
 from rayraft.machine.sharding.commands import MANIFEST, ROUTING_TABLE
 from rayraft.machine.sharding.manifest import ObjectManifest, Phase, decode_manifest
 from rayraft.machine.sharding.routes import MAX_SHARDS, Route
@@ -280,7 +279,7 @@ class ShardedCluster:
         return self._parts[0]
 
     def routes(self) -> dict[str, Route]:
-        routes: dict[str, Route] = cloudpickle.loads(self._parts[2])
+        routes: dict[str, Route] = guarded_loads(self._parts[2])
         return routes
 
     @property

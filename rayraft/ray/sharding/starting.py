@@ -5,10 +5,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-import cloudpickle
-
 from rayraft.client.handle import Handle
 from rayraft.errors import ClassNotLoadable, LostDisk, NoQuorum, RayraftError, ReplayRefused, WrongArchive
+from rayraft.machine.pickling.bytecode import guarded_loads
 from rayraft.machine.sharding.commands import IDENTIFY_SHARD, MANIFEST
 from rayraft.machine.sharding.routes import Route
 from rayraft.machine.sharding.routing_table import Table
@@ -179,9 +178,7 @@ class ObjectStarter:
         first = self._shard(0)
         node = newest_class_report(first.quick_reports()).node_id
         answer = gather({node: first.actor(node).sharding.remote()}, self._timeout_s)[node]
-        return (
-            self._object().routes() if isinstance(answer, Exception) or not answer[1] else cloudpickle.loads(answer[1])
-        )
+        return self._object().routes() if isinstance(answer, Exception) or not answer[1] else guarded_loads(answer[1])
 
     def _shard_options(self, number: int, is_listed: bool) -> StartOptions:
         options = self._options if number == 0 and self._request.layout.is_root else self._options.for_shard(number)
