@@ -266,9 +266,5 @@ if "uwsgi" in _sys.modules:  # it reads its hooks before an application may have
     from rayraft.util import uwsgi as _uwsgi
 
     _uwsgi.wait_for_commands_after_requests()
-if "multiprocessing.spawn" in _sys.modules:  # as in every worker and fork server
-    from rayraft.util import main_module as _main_module
-
-    _main_module.rename_script_in_workers()
 lazy.add_lazy_attributes(__name__, _MODULE_BY_NAME)
 lazy.load_if_ray_is_imported()

@@ -48,6 +48,7 @@ from rayraft.machine.calls import KEY_PROBE, encode_call, encode_fenced
 from rayraft.machine.pickling.arguments import SealedArguments, SizeCheck
 from rayraft.machine.sharding.shard import THIS_SHARD_ONLY, Elsewhere, encode_broadcast
 from rayraft.machine.streamed_queries import STREAMED_METHODS
+from rayraft.util.main_module import rename_script
 from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
 
 if TYPE_CHECKING:
@@ -111,6 +112,7 @@ class Handle:
         chunked: bool = False,
         key: IdempotencyKey | None = None,
     ) -> None:
+        rename_script()
         self._access = access
         self._group = group
         self._timeout_s = timeout_s

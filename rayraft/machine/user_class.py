@@ -4,7 +4,7 @@ import inspect
 from typing import Any
 
 from rayraft.errors import BadConfiguration
-from rayraft.util.main_module import rename_script_so_far
+from rayraft.util.main_module import rename_script
 
 MARK_ATTRIBUTE = "__rayraft__"  # the attribute that the decorators set on a command or query
 _BUILTIN_BASE_TYPES = (dict, list, set, frozenset, tuple, str, bytes, bytearray, int, float)
@@ -13,7 +13,7 @@ _RAY_WRAPPER_CLASS_NAMES = frozenset({"ActorClass", "ActorOptionWrapper", "Actor
 
 def unwrap_user_class(given: Any) -> type:
     """Return the user's class, unwrapping ``@ray.remote``. Raises BadConfiguration if ``given`` is not a class."""
-    rename_script_so_far()
+    rename_script()
     if inspect.isclass(given):
         return given
     if not _is_ray_wrapper(given):

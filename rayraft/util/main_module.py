@@ -5,7 +5,6 @@ run. That name would end up in pickles, digests and keys, where other processes 
 renames the script's definitions.
 """
 
-import functools
 import gc
 import sys
 from contextlib import suppress
@@ -16,42 +15,21 @@ _MAIN = "__main__"
 _MAIN_IN_WORKER = "__mp_main__"
 
 
-def rename_script_in_workers() -> None:
-    """Rename the script if this process is a running worker, and otherwise when it, or a fork of it, becomes one."""
-    from multiprocessing.process import BaseProcess
-
-    bootstrap = BaseProcess._bootstrap  # type: ignore[attr-defined]  # a spawned worker has no public hook
-
-    @functools.wraps(bootstrap)
-    def rename_and_bootstrap(*args: Any, **kwargs: Any) -> Any:
-        _rename_imported_script()
-        return bootstrap(*args, **kwargs)
-
-    BaseProcess._bootstrap = rename_and_bootstrap  # type: ignore[attr-defined]
-    _rename_imported_script()
-
-
-def rename_script_so_far() -> None:
-    """Rename what the script has defined, if a worker is still importing it. Its top-level code may use a handle."""
+def rename_script() -> None:
+    """Rename the script if this is a worker that has not done so yet. Call it before the script's names are used."""
     script = sys.modules.get(_MAIN_IN_WORKER)
-    if script is None or script.__name__ != _MAIN_IN_WORKER or not _is_worker_starting():
+    if script is None or script.__name__ != _MAIN_IN_WORKER:
         return
+    from multiprocessing import current_process
+
+    if not hasattr(current_process(), "_inheriting"):
+        _rename(script.__name__, ["__module__", "__name__"])  # later definitions get their module from ``__name__``
+        return
+    # The script's top-level code is using a handle. Its ``__name__`` must still keep the guarded code from running.
     sys.modules[_MAIN] = script
     definitions = [each for each in vars(script).values() if issubclass(type(each), (type, FunctionType))]
     if any(each.__module__ == _MAIN_IN_WORKER for each in definitions):
-        _rename(script.__name__, ["__module__"])  # the script's ``__name__`` must keep its guarded code from running
-
-
-def _is_worker_starting() -> bool:
-    from multiprocessing import current_process
-
-    return hasattr(current_process(), "_inheriting")
-
-
-def _rename_imported_script() -> None:
-    script = sys.modules[_MAIN]
-    if script.__name__ == _MAIN_IN_WORKER and not _is_worker_starting():
-        _rename(script.__name__, ["__module__", "__name__"])  # later definitions get their module from ``__name__``
+        _rename(script.__name__, ["__module__"])
 
 
 def _rename(name: str, attributes: list[str]) -> None:

@@ -6,6 +6,7 @@ import inspect
 import pickle
 import re
 import textwrap
+from annotationlib import Format, get_annotations
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from decimal import Decimal
@@ -85,7 +86,7 @@ def wrappers(item: Any) -> Iterator[Any]:
 
 def parameters_of(item: Any) -> dict[str, inspect.Parameter]:
     functions = [*wrappers(item)]
-    return dict(inspect.signature(functions[-1]).parameters) if functions else {}
+    return dict(inspect.signature(functions[-1], annotation_format=Format.STRING).parameters) if functions else {}
 
 
 def is_duration(name: str, annotation: object) -> bool:
@@ -232,9 +233,10 @@ def test_a_timedelta_is_rejected_for_a_setting_that_is_not_a_duration() -> None:
 def test_init_signature_declared_for_type_checkers_matches_the_dataclass_fields(cls: Any) -> None:
     [constructor] = [node for node in ast.walk(syntax_tree(cls)) if getattr(node, "name", "") == "__init__"]
     declared = [(each.arg, ast.unparse(each.annotation)) for each in constructor.args.args[1:]]  # type: ignore[attr-defined]
+    annotations = get_annotations(cls, format=Format.STRING)
+    fields = [(each.name, annotations[each.name]) for each in dataclasses.fields(cls)]
     assert [(name, text.replace("float | timedelta", "Duration")) for name, text in declared] == [
-        (each.name, each.type.replace("float", "Duration") if is_duration(each.name, each.type) else each.type)
-        for each in dataclasses.fields(cls)
+        (name, text.replace("float", "Duration") if is_duration(name, text) else text) for name, text in fields
     ]
 
 

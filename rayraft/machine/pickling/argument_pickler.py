@@ -32,7 +32,7 @@ from rayraft.machine.pickling.class_prefix import make_prefix, prefix_of
 from rayraft.machine.pickling.fidelity.constants import is_compared_by_identity, is_sentinel
 from rayraft.machine.pickling.watch import PickleWatch, is_class_by_value
 from rayraft.machine.sealed import Sealed
-from rayraft.util.main_module import rename_script_so_far
+from rayraft.util.main_module import rename_script
 
 _MAX_PICKLING_PASSES = 2  # the second one follows a change by `resolve_namesakes`
 _MAX_ROOTS = 6
@@ -103,7 +103,7 @@ class SealPickler(ValuePickler):
             if self.prefix is not None and id(obj) in self.prefix.contents and not _may_be_copied(obj):
                 self._restart(obj if is_compared_by_identity(type(obj)) and is_sentinel(obj) else None)
             return NotImplemented
-        rename_script_so_far()
+        rename_script()
         if self.may_restart and obj.__module__ == MAIN_MODULE:  # spares the reduction
             self._restart(obj if isinstance(obj, type) else None)
         reduced = super().reducer_override(obj)

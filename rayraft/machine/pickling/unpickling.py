@@ -49,7 +49,7 @@ from rayraft.machine.pickling.fidelity.fallback import load_with_fallback
 from rayraft.machine.pickling.fidelity.identity import Owner
 from rayraft.util.annotations import annotations_of
 from rayraft.util.buffers import LARGE_BYTES, join
-from rayraft.util.main_module import rename_script_so_far
+from rayraft.util.main_module import rename_script
 
 _BY_VALUE_MARKER = b"_make_skeleton_"  # appears in every pickle that contains a class by value
 _CLASS_ID_PATTERN = re.compile(rb"(?s)\x8c.[0-9a-f]{32}")  # cloudpickle's ID of such a class, as a pickled string
@@ -512,7 +512,7 @@ class ResultUnpickler(ClassMappingUnpickler):
             return self._last_failure[0]
 
     def _create_class(self, skeleton: Skeleton) -> Any:
-        rename_script_so_far()
+        rename_script()
         (module, name), class_id = skeleton.name, skeleton.class_id
         tracked = cloudpickle_private.tracked_class(class_id)
         if tracked is not None and (is_original(tracked) or tracked is _lookup_in_main_module(name)):
