@@ -356,8 +356,10 @@ def test_earlier_entries_compare_such_values_by_their_bytes(monkeypatch: pytest.
     monkeypatch.setattr(APPLY_CONTEXT, "rules", COMPARISON_RULES - 1)
     writer, rerun, store = Client(script=KINDS), Client(script=KINDS), ObjectMachine(rayraft.KeyValue)
     call(store, "put", "key", value_of(writer, "Job(1)"))
-    assert result_of(call(store, "compare_and_swap", "key", value_of(rerun, "Job(1)"), 0)) is False
-    assert result_of(call(store, "compare_and_swap", "key", value_of(writer, "Job(1)"), 0)) is True
+    for client, is_equal in ((rerun, False), (writer, True)):
+        expected = Sealed(argument_pickler.pickle_sealed({}, value_of(client, "Job(1)")))  # as clients sent it then
+        packet = pack_calls([encode_call("compare_and_swap", ("key", expected, 0), {})])
+        assert result_of(store.apply(packet)) is is_equal
 
 
 def test_functions_with_other_variables_differ() -> None:
