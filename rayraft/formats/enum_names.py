@@ -28,7 +28,7 @@ def pickled_member_values(expected: Any, dumps: Callable[[Any], bytes]) -> bytes
         cls = type(part)
         if is_default_pickled_enum(part):
             members = cls.__members__.values() if issubclass(cls, Flag) else [part]
-            values.update({(cls.__module__, cls.__qualname__, each._name_): each._value_ for each in members})
+            values.update({(cls.__module__, cls.__qualname__, str(each._name_)): each._value_ for each in members})
         # Pickling one of Ray's handles would keep its actor alive.
         is_skipped = issubclass(cls, (type, FunctionType)) or cls.__module__.startswith("ray.")
         return (object, ()) if is_skipped and part is not object else None

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cached_property, lru_cache
 from types import CodeType, FunctionType, MethodType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from rayraft.formats.foreign_code import StoredCode, describe
 from rayraft.machine.code.functions import closure_values, nested_code_objects, underlying_functions, used_globals
@@ -78,7 +78,7 @@ class Supplier:
             return None
         for found in (each for namesakes in live for each in namesakes):
             if found.function is not None and describe(found.code).parameters == stored.parameters:
-                for name, value in used_globals(found.function).items():
+                for name, value in used_globals(cast("FunctionType", found.function)).items():
                     function.__globals__.setdefault(name, value)
                 return found
         return None

@@ -92,7 +92,7 @@ def test_program_goes_on_in_a_new_ray_cluster(
         check_actor_handles(script, fleet, harbor)
         check_durable_actor(script)
         check_locks_and_jobs(office)
-        check_workflow(office, harbor, stock)
+        check_workflow(script, office, harbor, stock)
     finally:
         stock.cluster.shutdown()
 
@@ -132,9 +132,13 @@ def check_locks_and_jobs(office: Any) -> None:
         assert ports == {"taken", "waiting"}
 
 
-def check_workflow(office: Any, harbor: Any, stock: Any) -> None:
+def check_workflow(script: dict[str, Any], office: Any, harbor: Any, stock: Any) -> None:
     voyage = rayraft.Flow(office, "voyage")
     voyage.send("Oslo")
+    with pytest.raises(rayraft.Unreadable, match=r"upgrade\(function\), then call run\.retry"):
+        voyage.result(HANG_TIMEOUT)  # no worker has the script
+    assert rayraft.Flows(office).upgrade(script["voyage"], prefix="voyage") == 1
+    assert voyage.retry()
     first, last = voyage.result(HANG_TIMEOUT)
     assert first == (("Riga", "TEA", "before"), 1)
     assert last == ([("Oslo", "COAL", "after")], 2)
