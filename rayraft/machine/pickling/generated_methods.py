@@ -36,6 +36,8 @@ def generate_methods(cls: type, attributes: dict[str, Any], is_stale: Callable[[
         attributes[name] = vars(twin)[name]
         function = _function_of(attributes[name])
         function.__qualname__ = stale[name].__qualname__
+        if (wrapped := getattr(function, "__wrapped__", None)) is not None:  # its module may not be imported here
+            function.__module__ = wrapped.__module__ = cls.__module__
         if name == "__new__":
             function.__defaults__ = stale[name].__defaults__
         for cell in function.__closure__ or ():
