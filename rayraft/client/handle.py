@@ -42,7 +42,7 @@ from rayraft.client.results import Packet, Result
 from rayraft.client.trace import CommandTrace, Trace, TraceCallback, trace_callback
 from rayraft.errors import BadCall, BadConfiguration
 from rayraft.machine.ambient.submissions import refuse_call_to_group
-from rayraft.machine.api.decorators import marked_methods
+from rayraft.machine.api.decorators import PRIVATE_METHODS, marked_methods
 from rayraft.machine.api.guards import WAITING_METHODS_KEY
 from rayraft.machine.calls import KEY_PROBE, encode_call, encode_fenced
 from rayraft.machine.pickling.arguments import SealedArguments, SizeCheck
@@ -531,9 +531,10 @@ def _is_command(group: Group, name: str) -> bool:
         return False
     known = ", ".join(sorted(group.commands | group.queries))
     raise AttributeError(
-        f"{group.name!r} has no command or query {name!r} (it has: {known}). Is the method decorated with "
-        "@rayraft.command or @rayraft.query? To read an attribute, write a query that returns it. If you added the "
-        "method after the group was started, deploy it with handle.cluster.upgrade(YourClass) and connect again"
+        f"{group.name!r} has no command or query {name!r} (it has: {known}). If a class marks any method with "
+        "@rayraft.command, the handle has only the marked ones: mark this one too, or remove every @rayraft.command. "
+        f"{PRIVATE_METHODS}. If you changed the class after the group was started, deploy it with "
+        "handle.cluster.upgrade(YourClass) and connect again"
     )
 
 

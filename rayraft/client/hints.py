@@ -93,7 +93,7 @@ def not_a_container_error(group: str, queries: Collection[str]) -> BadCall:
 def cannot_set_attribute_error(group: str, name: str) -> AttributeError:
     return AttributeError(
         f"cannot set {name!r} through the handle for {group!r}. Only a command can change it on all nodes: write a "
-        f"method decorated with @rayraft.command that sets self.{name}, and call that method"
+        f"command that sets self.{name}, and call it"
     )
 
 

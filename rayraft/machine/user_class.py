@@ -2,6 +2,7 @@
 
 import inspect
 from typing import Any
+from weakref import WeakValueDictionary
 
 from rayraft.errors import BadConfiguration
 from rayraft.util.main_module import rename_script
@@ -9,6 +10,7 @@ from rayraft.util.main_module import rename_script
 MARK_ATTRIBUTE = "__rayraft__"  # the attribute that the decorators set on a command or query
 _BUILTIN_BASE_TYPES = (dict, list, set, frozenset, tuple, str, bytes, bytearray, int, float)
 _RAY_WRAPPER_CLASS_NAMES = frozenset({"ActorClass", "ActorOptionWrapper", "ActorHandle"})
+_unwrapped: WeakValueDictionary[int, type] = WeakValueDictionary()  # by ID: the actor classes passed for a group
 
 
 def unwrap_user_class(given: Any) -> type:
@@ -19,6 +21,7 @@ def unwrap_user_class(given: Any) -> type:
     if not _is_ray_wrapper(given):
         raise BadConfiguration(f"expected a class, not {given!r}. Pass the class itself, not an instance")
     if inspect.isclass(original := getattr(type(given), "__ray_actor_class__", None)):
+        _unwrapped[id(original)] = original
         return original
     raise BadConfiguration(
         f"cannot get the class from this {type(given).__name__} of @ray.remote. Pass the class without calling "
@@ -35,9 +38,8 @@ def without_ray_remote(value: Any) -> Any:
     if not isinstance(original, type) or not _is_ray_wrapper(value):
         return value
     members = (member for base in original.__mro__ for member in vars(base).values())
-    return (
-        original if any(inspect.isfunction(member) and hasattr(member, MARK_ATTRIBUTE) for member in members) else value
-    )
+    has_marks = any(inspect.isfunction(member) and hasattr(member, MARK_ATTRIBUTE) for member in members)
+    return original if has_marks or id(original) in _unwrapped else value
 
 
 def _is_ray_wrapper(value: Any) -> bool:

@@ -99,7 +99,7 @@ def test_indexing_or_iterating_a_handle_raises_with_a_hint(handle: Handle, wrong
 
 
 def test_setting_an_attribute_on_a_handle_raises_with_a_hint(handle: Handle) -> None:
-    with pytest.raises(AttributeError, match=r"write a method decorated with @rayraft.command that sets self\.balance"):
+    with pytest.raises(AttributeError, match=r"write a command that sets self\.balance"):
         handle.balance = 3
 
 

@@ -172,7 +172,7 @@ def test_state_machine_rejects_a_class_with_no_commands_or_an_instance_passed_as
         @query
         def look(self) -> None: ...
 
-    assert "no method marked with @rayraft.command" in refusal_of(Mute)
+    assert "Mute has no command" in refusal_of(Mute)
     assert "Pass the class itself" in refusal_of(Ledger())
 
 

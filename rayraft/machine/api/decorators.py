@@ -1,4 +1,4 @@
-"""The `command` and `query` decorators, which mark the methods that a handle exposes."""
+"""Decide which methods a handle exposes, and define the `command` and `query` decorators that mark them."""
 
 import inspect
 from collections.abc import Callable, Mapping, Sequence
@@ -17,6 +17,10 @@ Method = TypeVar("Method", bound=Callable[..., Any])
 Guard = Callable[..., object]
 # Attributes of handles and batches, which would shadow user methods of the same name.
 RESERVED_METHOD_NAMES = frozenset({"batch", "close", "cluster", "name", "options", "results"})
+PRIVATE_METHODS = (
+    "A handle exposes no attribute, property or generator, and no method whose name starts with an underscore or is "
+    f"one of {', '.join(sorted(RESERVED_METHOD_NAMES))}: call those from another method, which returns a value"
+)
 RAY_TRACE_PARAMETER = "_ray_trace_ctx"
 _DESCRIPTOR_TYPES = (staticmethod, classmethod, property)
 
@@ -78,6 +82,9 @@ def command(
     when: Guard | None = None,
 ) -> Any:
     """Mark a method that changes the object. Each call is logged on a majority and applied once on every node.
+
+    A class needs no decorators: if it marks no command, each public method is one, unless it is marked as a `query`.
+    If it marks a command, the handle has only the marked methods.
 
     The method may use clocks, random numbers and UUIDs, which give every node the same values. Apart from these, it
     should depend only on the object and its arguments, not on set order, files or the network: a command whose results
@@ -154,8 +161,7 @@ def _make_decorator(is_command: bool, atomic: bool, when: Guard | None, *routing
 
 
 def _check_guard(when: object, *multi_shard_routing: object) -> None:
-    is_lazy = inspect.iscoroutinefunction(when) or inspect.isgeneratorfunction(when) or inspect.isasyncgenfunction(when)
-    if is_lazy or not inspect.isfunction(when):
+    if inspect.iscoroutinefunction(when) or _is_generator(when) or not inspect.isfunction(when):
         raise BadConfiguration(
             f"when= takes a plain function that is neither async nor a generator, not {when!r}. Write, for example, "
             "when=lambda self: self.items"
@@ -167,31 +173,53 @@ def _check_guard(when: object, *multi_shard_routing: object) -> None:
 
 
 def marked_methods(cls: type) -> dict[str, Mark]:
-    """Return a class's marked methods by name. An override inherits its base's mark unless it has its own.
+    """Return the commands and queries of a class by name. If it marks no command, its unmarked public methods count.
 
     Raises BadConfiguration if the class has no command, or a marked method cannot be called through a handle.
     """
     check_state_is_snapshottable(cls := unwrap_user_class(cls))
-    marks: dict[str, Mark] = {}
-    for name in dir(cls):
-        mark = _find_inherited_mark(cls, name)
-        if mark is None:
-            continue
-        function = inspect.getattr_static(cls, name, None)
-        if function is None:  # a subclass removes a method by setting it to None
-            continue
+    marks = explicit_marks(cls)
+    for name, mark in marks.items():
+        function = inspect.getattr_static(cls, name)
         if name in RESERVED_METHOD_NAMES or name.startswith("_"):
             raise BadConfiguration(_reserved_name_message(cls.__name__, name))
         if isinstance(function, _DESCRIPTOR_TYPES if mark.is_command else property):
             raise BadConfiguration(_not_plain_method_message(f"{cls.__name__}.{name}"))
-        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        if _is_generator(function):
             raise BadConfiguration(f"{cls.__name__}.{name} must be a plain method, not a generator. Return a list")
         if (guard := method_guard(mark)) is not None:
             _check_guard_parameters(f"{cls.__name__}.{name}", function, guard)
-        marks[name] = mark
-    if not any(mark.is_command for mark in marks.values()):
-        raise BadConfiguration(f"{cls.__name__} has no method marked with @rayraft.command")
-    return marks
+    if marks_a_command(cls):
+        return marks
+    commands = {name: Mark(True, False) for name in dir(cls) if name not in marks and _is_public_method(cls, name)}
+    if not commands:
+        raise BadConfiguration(f"{cls.__name__} has no command. Add a method that is not a query. {PRIVATE_METHODS}")
+    return commands | marks
+
+
+def explicit_marks(cls: type) -> dict[str, Mark]:
+    """Return the decorated methods by name. An override inherits its base's mark unless it has its own."""
+    marks = {name: mark for name in dir(cls) if (mark := _find_inherited_mark(cls, name)) is not None}
+    # A subclass removes a method by setting it to None.
+    return {name: mark for name, mark in marks.items() if inspect.getattr_static(cls, name, None) is not None}
+
+
+def marks_a_command(cls: type) -> bool:
+    return any(mark.is_command for mark in explicit_marks(cls).values())
+
+
+def _is_public_method(cls: type, name: str) -> bool:
+    """Return whether a handle can expose an attribute. Methods of every kind are descriptors that yield a callable."""
+    if name.startswith("_") or name in RESERVED_METHOD_NAMES:
+        return False
+    if not inspect.isroutine(inspect.getattr_static(cls, name, None)):  # reading another descriptor may run user code
+        return False
+    method = getattr(cls, name, None)
+    return callable(method) and not _is_generator(method)
+
+
+def _is_generator(function: Any) -> bool:
+    return inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
 
 
 def _check_guard_parameters(name: str, method: Any, guard: Guard) -> None:

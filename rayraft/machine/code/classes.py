@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from rayraft.errors import ClassNotLoadable, UpgradeFailed
-from rayraft.machine.api.decorators import marked_methods
+from rayraft.machine.api.decorators import explicit_marks
 from rayraft.machine.code.canonical import qualified_class_name
 from rayraft.machine.code.class_parts import is_by_value
 from rayraft.machine.code.fingerprint import matches_source
@@ -129,9 +129,10 @@ def _pickle_with_sources(
         return visit(obj)
 
     data = pickle_with_visitor(content, note_module)
-    marked = marked_methods(cls).keys()
+    marked = explicit_marks(cls).keys()  # a library is not stored just because the class inherits its methods
     bases = [base for base in cls.__mro__ if base is cls or not marked.isdisjoint(vars(base))]
-    packages = {base.__module__.partition(".")[0] for base in bases} - {MAIN_MODULE, "builtins", "rayraft"}
+    packages = {base.__module__.partition(".")[0] for base in bases} - {MAIN_MODULE, "rayraft"}
+    packages -= sys.stdlib_module_names
     sources = collect_module_sources([*modules, *(base.__module__ for base in bases)], packages)
     if MAIN_MODULE in modules and (script := main_source()) is not None:
         sources[MAIN_MODULE] = msgspec.structs.replace(script, text=statements_defining(used_names, script.text or ""))

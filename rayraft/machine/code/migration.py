@@ -15,9 +15,9 @@ from functools import cached_property
 from types import FunctionType
 from typing import Any, NamedTuple
 
-from rayraft.errors import StorageError, UpgradeFailed
+from rayraft.errors import BadConfiguration, StorageError, UpgradeFailed
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
-from rayraft.machine.api.decorators import marked_methods
+from rayraft.machine.api.decorators import marked_methods, marks_a_command
 from rayraft.machine.code.canonical import qualified_class_name
 from rayraft.machine.code.classes import LoadedClass, not_loadable_error
 from rayraft.machine.code.fingerprint import edited_parts, fingerprint_class
@@ -50,7 +50,7 @@ from rayraft.machine.pickling.state import (
     store_base,
 )
 from rayraft.machine.pickling.unpickling import loads
-from rayraft.machine.wire.requests import LATEST_RULES, WHOLE_STATE_RULES
+from rayraft.machine.wire.requests import LATEST_RULES, RECOVERY_RULES, WHOLE_STATE_RULES
 from rayraft.util.annotations import signature_of
 
 MIGRATE_HOOK = "__rayraft_migrate__"  # a class method that builds the new object from the old one
@@ -300,6 +300,8 @@ def migrate(
     ``is_migrated`` already, the migration hook does not run. With ``is_repeat``, it must change no attribute.
     """
     try:
+        if APPLY_CONTEXT.predates(RECOVERY_RULES) and not marks_a_command(loaded.cls):  # as an older node refuses it
+            raise BadConfiguration(f"{loaded.cls.__name__} has no method marked with @rayraft.command")
         marked_methods(loaded.cls)
         check_class_attributes(loaded.cls)
         owner, aliases, must_stay = Owner(loaded.cls), [], {}

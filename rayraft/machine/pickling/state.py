@@ -8,8 +8,7 @@ from queue import Queue, SimpleQueue
 from types import FunctionType
 from typing import Any
 
-from rayraft.errors import BadConfiguration
-from rayraft.machine.api.decorators import marked_methods
+from rayraft.machine.api.decorators import explicit_marks
 from rayraft.machine.class_cache import cache_per_class
 from rayraft.machine.code.functions import functions_for_attribute, nested_code_objects, used_globals
 from rayraft.machine.code.layout import attributes_of, set_attribute
@@ -158,9 +157,8 @@ def query_only_cached_properties(cls: type) -> frozenset[str]:
 
 def _attributes_read_by_commands(cls: type) -> set[str]:
     """Return the attribute names that commands, special methods and the functions they call may read."""
-    try:
-        commands = {name for name, mark in marked_methods(cls).items() if mark.is_command}
-    except BadConfiguration:  # not a replicable class
+    commands = {name for name, mark in explicit_marks(cls).items() if mark.is_command}
+    if not commands:  # any method may be one
         return set(dir(cls))
     read: set[str] = set()
     new = commands | {name for name in dir(cls) if name.startswith("__")}

@@ -65,7 +65,7 @@ def start[Instance](
     group is serving.
 
     Args:
-        machine: Your class, with methods decorated by `rayraft.command` and `rayraft.query`. Type checkers treat the
+        machine: Your class. Clients call its public methods; see `command` and `query`. Type checkers treat the
             handle as an instance of it; see `Replicated`. ``@ray.remote`` on the class is ignored.
         name: The name of the group in the Ray cluster.
         shards: The number of shards, each a group with its own nodes, for higher throughput. The methods must then

@@ -404,7 +404,7 @@ def test_supervisor_delay_settings_must_be_positive_or_none(name: str) -> None:
         (Ledger, {"args": (threading.Lock(),)}, "args cannot be pickled"),
         (Ledger, {"kwargs": {"lock": threading.Lock()}}, "kwargs cannot be pickled"),
         (Ledger(), {}, "expected a class"),
-        (NoCommand, {}, "no method marked"),
+        (NoCommand, {}, "has no command"),
         (Reserved, {}, "batch"),
         (Yields, {}, "plain method"),
         (Mapping, {}, "Mapping is a subclass of dict"),
