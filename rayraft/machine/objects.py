@@ -50,7 +50,8 @@ from rayraft.machine.disk.rows import CURRENT, RowFault
 from rayraft.machine.guarded_calls import GuardedCalls
 from rayraft.machine.hashing.content import state_content
 from rayraft.machine.hashing.digest import DIGEST_HOOK, HashChunk, digest_of
-from rayraft.machine.hashing.tags import TaggedContent
+from rayraft.machine.hashing.linear import in_name_order, linear_digest
+from rayraft.machine.hashing.tags import UNTAGGED, TaggedContent
 from rayraft.machine.instance import Instance, rejection_reason
 from rayraft.machine.keyed_calls import KeyedCalls
 from rayraft.machine.outcomes import TIMER_POSITION, OutcomeRecorder
@@ -667,21 +668,34 @@ class ObjectMachine:
         get_state = getattr(self.cls, DIGEST_HOOK, object_state)
         return attribute_digests(get_state(self.instance.obj))
 
-    def digest(self, stand_in: Callable[[Any], Any] | None = None, hash_chunk: HashChunk | None = None) -> bytes:
-        """Return a hash of the state. Logs contain these, and those of rayraft's own classes must never change."""
+    def linear_digest(self, content: TaggedContent | None = None) -> bytes:
+        """Return a hash of the state."""
+        content = content or TaggedContent(UNTAGGED)
+
+        def comparable(obj: Any, state: Any) -> Any:
+            return content.images.comparable_state(obj, in_name_order(state, obj))
+
         with self._reading_state():
-            self.rows.raise_fault()
-            state = None
-            if not self.instance.is_blank:
-                get_state = getattr(self.cls, DIGEST_HOOK, object_state)
-                state = get_state(self.instance.obj)
-                if isinstance(stand_in, TaggedContent):
-                    state = stand_in.images.content_of_state(self.instance.obj, state)
-            # Upgrades and services count only once they are used, which keeps the digests in older logs valid.
-            used_services = self.services.summary()
-            hashed = state
-            if self.version or used_services:
-                hashed = (*self.instance.last_upgrade, *used_services, state)
+            return linear_digest(self._hashed_state(comparable), content.images, content.without_rows)
+
+    def _hashed_state(self, comparable: Callable[[Any, Any], Any] | None) -> Any:
+        """Return what digests cover. ``comparable`` gets the object and its state, and returns what to hash."""
+        self.rows.raise_fault()
+        state = None
+        if not self.instance.is_blank:
+            state = getattr(self.cls, DIGEST_HOOK, object_state)(self.instance.obj)
+            if comparable is not None:
+                state = comparable(self.instance.obj, state)
+        # Upgrades and services count only once they are used, which keeps the digests in older logs valid.
+        used_services = self.services.summary()
+        return (*self.instance.last_upgrade, *used_services, state) if self.version or used_services else state
+
+    def digest(self, stand_in: Callable[[Any], Any] | None = None, hash_chunk: HashChunk | None = None) -> bytes:
+        """Return the hash of the state that older logs contain, and all those of rayraft's own classes."""
+        with self._reading_state():
+            hashed = self._hashed_state(
+                stand_in.images.content_of_state if isinstance(stand_in, TaggedContent) else None
+            )
             # ``stand_in`` chooses what is hashed in place of an object. Only a user's class has a default for it.
             if stand_in is None and self.has_user_class:
                 stand_in = state_content

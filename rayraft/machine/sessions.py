@@ -36,6 +36,7 @@ class SessionTableSnapshot(msgspec.Struct, array_like=True, omit_defaults=True):
     digest_tag: str = ""  # the tag under which the rows on disk were hashed; likewise ignored
     rules: int = 0  # likewise ignored
     observer: bytes = b""  # from `CommandObserver.dump`; likewise ignored
+    hashes_linearly: bool = False  # likewise ignored
 
 
 class SessionTable:
@@ -63,6 +64,7 @@ class SessionTable:
         "_reply_sizes",
         "_sessions",
         "_total_reply_bytes",
+        "hashes_linearly",
         "rules",
         "time",
     )
@@ -78,6 +80,7 @@ class SessionTable:
         # The version of command behavior (`CommandBatch.rules`) in the last entry. It is kept here to be saved with
         # the table, but is not in the digest, because logged digests were computed without it.
         self.rules = 0
+        self.hashes_linearly = False  # likewise from the last `CommandBatch`
         self.time = 0
 
     def __len__(self) -> int:
@@ -192,7 +195,9 @@ class SessionTable:
         sessions = list(self._sessions.items())
         if not (environment or digest_tag or self.rules or observer):  # the later fields all have their defaults
             return msgspec.msgpack.encode((self.time, sessions, archive))
-        snapshot = SessionTableSnapshot(self.time, sessions, archive, environment, digest_tag, self.rules, observer)
+        snapshot = SessionTableSnapshot(
+            self.time, sessions, archive, environment, digest_tag, self.rules, observer, self.hashes_linearly
+        )
         return msgspec.msgpack.encode(snapshot)
 
     def load(self, data: bytes) -> SessionTableSnapshot:
@@ -200,6 +205,7 @@ class SessionTable:
         dump = msgspec.msgpack.decode(data, type=SessionTableSnapshot)
         self.time = dump.time
         self.rules = dump.rules
+        self.hashes_linearly = dump.hashes_linearly
         self._sessions = dict(dump.sessions)
         for _, known in dump.sessions:
             if known.last_reply_confirmed == _NOT_SAVED:  # the replies that are no longer cached count as confirmed

@@ -30,6 +30,7 @@ class ApplyContext:
         "bootstrap_time",
         "draw_count",
         "entry_services",
+        "hashes_linearly",
         "index",
         "is_in_guard",
         "leader_validated_calls",
@@ -46,6 +47,7 @@ class ApplyContext:
         self.time: int | None = None  # log time in ms; None outside a node
         self.bootstrap_time = 0  # Unix time in s of the group's bootstrap, restore or recovery; 0 if unknown
         self.rules = 0  # those of the command's `CommandBatch`
+        self.hashes_linearly = False  # likewise
         self.services: Services | None = None  # set only while a command runs
         self.entry_services: Services | None = None  # set for the whole entry, if it may run a user's code
         self.is_in_guard = False  # a command's guard is running, without the services

@@ -8,19 +8,15 @@ from bisect import bisect_left
 from typing import Any, NamedTuple
 
 import msgspec
-from xxhash import xxh3_128
 
-from rayraft.formats.result_hashes import legacy_comparable_bytes
+from rayraft.formats.result_hashes import older_comparable_bytes
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.calls import Pickled, Raised
-from rayraft.machine.hashing.columns import encode_plain, hash_chunk
-from rayraft.machine.hashing.digest import Scheme, digest_of
+from rayraft.machine.hashing.digest import digest_of
 from rayraft.machine.hashing.images import ImageFinder
-from rayraft.machine.wire.requests import RECOVERY_RULES
+from rayraft.machine.hashing.linear import linear_digest
 
 MIN_HISTORY = 4096  # checksums that are kept for followers that lag
-_MAX_PLAIN_ITEMS, _MAX_PLAIN_BYTES = 200_000, 4 << 20  # a larger result is hashed in chunks, so other threads can run
-_SCHEME = Scheme(xxh3_128, min_chunked_list=8)  # a digest goes into a CRC, so a cryptographic hash would add nothing
 _RAISED = b"raised"  # stands for any exception, whose message may hold an address
 _NOT_HASHABLE = b"not hashable"
 _encode = msgspec.msgpack.Encoder().encode
@@ -74,7 +70,7 @@ class ResultChain:
 
     def hash_object(self, result: Any) -> None:
         """Hash a result that is about to be pickled, because equal objects can have different pickles."""
-        comparable_bytes = legacy_comparable_bytes if APPLY_CONTEXT.rules < RECOVERY_RULES else _comparable_bytes
+        comparable_bytes = linear_digest if APPLY_CONTEXT.hashes_linearly else older_comparable_bytes
         try:
             self._object_bytes = comparable_bytes(result, self._images)
         except Exception:  # the object's hooks may raise anything
@@ -142,9 +138,3 @@ class ResultChain:
         """Return the commands that ran after the entry at ``after``, up to that at ``last``."""
         entries = self._commands[self._position(after) + 1 : self._position(last) + 1]
         return sorted(set[str]().union(*entries))
-
-
-def _comparable_bytes(result: Any, content: ImageFinder) -> bytes:
-    """Return bytes that are equal for equal results."""
-    encoded = encode_plain(result, _MAX_PLAIN_ITEMS, _MAX_PLAIN_BYTES)
-    return digest_of(result, content, hash_chunk, _SCHEME) if encoded is None else encoded[0]

@@ -107,6 +107,20 @@ def _extension_array(array: Any) -> Any:
     return str(array.dtype), missing, numpy.asarray(array[~missing])
 
 
+# --- Polars -----------------------------------------------------------------------------------------------------------
+
+
+def polars_content(value: Any) -> tuple[Any, ...] | None:
+    """Return the values of a frame or a series, or None. `content_of` omits this, because its hashes are stored."""
+    polars = sys.modules.get("polars")
+    if polars is not None and type(value) is polars.DataFrame:
+        return (value.get_columns(),)
+    if polars is None or type(value) is not polars.Series:
+        return None
+    values = value.to_physical() if value.dtype.is_temporal() else value
+    return value.name, str(value.dtype), values.to_list()
+
+
 # --- models -----------------------------------------------------------------------------------------------------------
 
 

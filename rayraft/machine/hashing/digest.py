@@ -49,7 +49,7 @@ class _StreamedList(NamedTuple):
     items: Iterable[Any]
 
 
-class _RawBytes(NamedTuple):
+class RawBytes(NamedTuple):
     """A wrapper that is hashed like the bytes of ``view``, without copying them."""
 
     view: memoryview
@@ -186,7 +186,7 @@ def _hash_value(hasher: Any, value: Any, walk: Walk) -> None:
         hasher.update(b"i%x;" % value)  # hexadecimal, because Python limits the length of decimal conversions
     elif kind is float or kind is bool or value is None or kind is complex:
         hasher.update(f"{kind.__name__}:{value!r};".encode())
-    elif kind is _RawBytes:
+    elif kind is RawBytes:
         hasher.update(b"b%d:" % value.view.nbytes)
         hasher.update(value.view)
     elif (key := id(value)) in walk:
@@ -286,12 +286,12 @@ def _hash_object(hasher: Any, value: Any, walk: Walk) -> None:
     if (summarize := getattr(type(value), DIGEST_HOOK, None)) is not None:
         _hash_value(hasher, summarize(value), walk)
         return
-    if "torch" in sys.modules and (tensor := _tensor_content(value)) is not None:
+    if "torch" in sys.modules and (tensor := tensor_content(value)) is not None:
         _hash_value(hasher, tensor[0], walk)
-        _hash_value(hasher, _RawBytes(tensor[1]), walk)
+        _hash_value(hasher, RawBytes(tensor[1]), walk)
         return
     try:
-        reduced = (type(value), (value._value_,)) if is_default_pickled_enum(value) else _reduce_without_copy(value)
+        reduced = (type(value), (value._value_,)) if is_default_pickled_enum(value) else reduce_without_copy(value)
     except Exception:
         hasher.update(cloudpickle.dumps(value))
         return
@@ -310,7 +310,7 @@ def _hash_object(hasher: Any, value: Any, walk: Walk) -> None:
             walk.costly.pop(id(part), None)  # it is usually a temporary copy
 
 
-def _reduce_without_copy(value: Any) -> Any:
+def reduce_without_copy(value: Any) -> Any:
     """Return ``value.__reduce_ex__(2)``, but without copying the data of a large NumPy array."""
     numpy = sys.modules.get("numpy")
     if (
@@ -323,7 +323,7 @@ def _reduce_without_copy(value: Any) -> Any:
     if not value.flags.c_contiguous:
         return value.__reduce_ex__(2)
     make, args, (version, _, dtype, fortran, _) = numpy.empty(0, value.dtype).__reduce_ex__(2)
-    return make, args, (version, value.shape, dtype, fortran, _RawBytes(memoryview(value.reshape(-1).view("B"))))
+    return make, args, (version, value.shape, dtype, fortran, RawBytes(memoryview(value.reshape(-1).view("B"))))
 
 
 def _as_hashable_list(value: Any, items: Iterable[Any] | None, position: int) -> Any:
@@ -338,7 +338,7 @@ def _as_hashable_list(value: Any, items: Iterable[Any] | None, position: int) ->
     return list(items)
 
 
-def _tensor_content(value: Any) -> tuple[Any, memoryview] | None:
+def tensor_content(value: Any) -> tuple[Any, memoryview] | None:
     """Return the description and the data of a storage or a dense tensor, or None for any other object.
 
     Parameters and sparse or quantized tensors reduce to these. Like a pickle, the result omits the gradient.

@@ -135,7 +135,7 @@ class Graph:
         """Hash the smallest graph that unfolds to the same tree, so that neither sharing nor set order matters."""
         labels, edges = [_label_of(vertex) for vertex in self._vertices], self._edges
         for _ in range(2):  # the first pass merges equal vertices, and the second numbers those that remain canonically
-            blocks = _partition(labels, edges)
+            blocks = partition(labels, edges)
             members = [member for _, member in sorted({block: vertex for vertex, block in enumerate(blocks)}.items())]
             labels = [labels[member] for member in members]
             edges = [sorted((slot, blocks[child]) for slot, child in edges[member]) for member in members]
@@ -167,7 +167,7 @@ def _label_of(vertex: Vertex) -> bytes:
     return hasher.digest()  # type: ignore[no-any-return]
 
 
-def _partition(labels: list[bytes], edges: Edges) -> list[int]:
+def partition(labels: list[bytes], edges: Edges) -> list[int]:
     """Return each vertex's block in the coarsest partition in which a block's vertices have equal labels and children.
 
     This is partition refinement. The largest part of a block keeps its number, so a vertex moves O(log n) times. The

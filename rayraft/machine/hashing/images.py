@@ -14,6 +14,7 @@ from rayraft.machine.hashing.digest import DIGEST_HOOK
 from rayraft.machine.pickling.state import cached_property_names
 
 _PICKLING_HOOKS = frozenset({"__reduce__", "__reduce_ex__", "__getstate__"})
+_IMAGE_TYPE_IDS = frozenset({id(bytes), id(bytearray)})
 _KNOWN_PACKAGES = sys.stdlib_module_names | PACKAGES_HASHED_BY_CONTENT | {"rayraft"}
 
 
@@ -24,7 +25,7 @@ def may_make_image(cls: type) -> bool:
         return False
     with_hooks = [base for base in cls.__mro__ if not _PICKLING_HOOKS.isdisjoint(vars(base))]
     packages = {str(base.__module__).partition(".")[0] for base in with_hooks}
-    return cls in copyreg.dispatch_table or not packages <= _KNOWN_PACKAGES
+    return cls in [*copyreg.dispatch_table] or not packages <= _KNOWN_PACKAGES
 
 
 class ImageFinder:
@@ -52,6 +53,17 @@ class ImageFinder:
         is_changed = any(new is not old for new, old in zip(kept, pickled, strict=True))
         return (kind, kept) if is_changed else value
 
+    def comparable_state(self, owner: Any, state: Any) -> Any:
+        """Like `content_of_state`, but without the counters in the header of an SQLite database."""
+        kind = type(state)
+        parts = state.values() if kind is dict else state if kind is tuple or kind is list else (state,)
+        if _IMAGE_TYPE_IDS.isdisjoint(map(id, map(type, parts))):
+            return state
+        state = self.content_of_state(owner, state)
+        if type(state) is dict:
+            return {name: _without_counters(part) for name, part in state.items()}
+        return [*map(_without_counters, state)] if type(state) in (tuple, list) else _without_counters(state)
+
     def content_of_state(self, owner: Any, state: Any) -> Any:
         """Return what to hash for a ``state`` from a hook of ``owner``. Bytes that are its attributes are no images."""
         kind: type = type(owner)
@@ -67,3 +79,9 @@ class ImageFinder:
             return state
         self.has_images = True
         return kept if self.omits_images else state
+
+
+def _without_counters(part: Any) -> Any:
+    if type(part) is bytes and part.startswith(b"SQLite format 3\0"):
+        return part[60:72] + part[100:]  # the user's version and application ID, and the pages
+    return part

@@ -10,6 +10,7 @@ from typing import Any
 from rayraft.machine.checks.packages import InstalledPackages
 from rayraft.machine.disk.disk_dict import stored_table_of
 from rayraft.machine.disk.rows import RowStore
+from rayraft.machine.hashing.content import state_content
 from rayraft.machine.hashing.images import ImageFinder, may_make_image
 
 DIGEST_SCHEME = 3  # increment this whenever `content_digest` changes for any value
@@ -20,6 +21,7 @@ ENUMS_TAG = f"{DIGEST_SCHEME}:enums"
 FOREIGN_ROWS = "+foreign-rows"  # the suffix of a tag if stored rows were hashed under another tag
 CORRECTED = "+corrected"  # in a tag if a corrected class has loaded the state, which it may have changed
 CHUNKED = "+chunks"  # in the tag of a comparison whose digests use `rayraft.machine.hashing.columns`
+LINEAR = "+linear"  # likewise for `rayraft.machine.hashing.linear`
 HAS_ENUMS = 2  # a flag in the last byte of a `tagged_digest`
 HAS_IMAGES = 4  # likewise (`rayraft.machine.hashing.images`)
 
@@ -61,11 +63,16 @@ class TaggedContent(UnchangedContent):
         self.images = ImageFinder(omits_images=omits_images)
 
     def __call__(self, value: Any) -> Any:
+        content = self.without_rows(value)
+        return content if content is not value else self.images(value)
+
+    def without_rows(self, value: Any) -> Any:
+        """Return the `state_content` of a value, or the length of a table whose rows are not comparable."""
         table = stored_table_of(value)
         if table is None:
             if issubclass(type(value), Enum):
                 self.flags = HAS_ENUMS
-            return self.images(value)
+            return state_content(value)
         if table.has_enums:
             self.flags = HAS_ENUMS
         has_images = any(map(may_make_image, table.classes))  # the rows are not read, so their classes decide

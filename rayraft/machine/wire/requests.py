@@ -259,7 +259,7 @@ class CommandBatch(msgspec.Struct, frozen=True, array_like=True):
     user's class. For the latter, ``seed`` holds the random bytes from which commands get theirs.
     ``rules`` is the version of the rules that the commands run under, at most `LATEST_RULES`.
     ``execution`` is for `rayraft.replica.faults.replay_check`. ``reload_triggers`` is set during a reshard,
-    before `RESHARD_RULES`.
+    before `RESHARD_RULES`. ``hashes_linearly`` selects `linear_digest` for the results and state of a user's class.
     Entries of older versions lack the later fields.
     """
 
@@ -273,6 +273,7 @@ class CommandBatch(msgspec.Struct, frozen=True, array_like=True):
     execution: ExecutionRecord | None = None
     reload_triggers: ReloadTriggers | None = None
     seed: bytes = b""
+    hashes_linearly: bool = False
 
     @property
     def whole_requests(self) -> list[bytes]:
