@@ -13,6 +13,7 @@ from rayraft.machine.calls import ENVELOPES, PICKLE_PREFIX, Call, decode_call_vi
 from rayraft.machine.checks.results import NO_CHECKSUM, Checksum, ResultChain
 from rayraft.machine.checks.set_pops import SetPopWatch
 from rayraft.machine.hashing.attributes import AttributeHasher
+from rayraft.machine.hashing.tags import LINEAR
 from rayraft.machine.instance import Instance
 from rayraft.machine.timer_calls import FIRE_TIMER_COMMAND
 from rayraft.machine.wire.requests import AGREEMENT_RULES
@@ -253,7 +254,7 @@ class CommandObserver:
         elif has_popped:
             self.mark_nondeterministic(name, is_certain=True)
         elif tag is not None and before is not None and (after := self._digests(tag)) is not None:
-            self.samples.append(Sample((self._index, self._number), tag, name, before, after))
+            self.samples.append(Sample((self._index, self._number), tag + LINEAR, name, before, after))
 
     def _digests(self, tag: str) -> dict[str, bytes | None] | None:
         """Hash the attributes. The user's hooks cannot change the rows or the services meanwhile."""

@@ -5,9 +5,12 @@ import time
 from array import array
 from collections import Counter, deque
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
-from rayraft.machine.hashing.digest import DIGEST_HOOK, OverLimit, limited_digest
+from rayraft.machine.hashing.digest import DIGEST_HOOK
+from rayraft.machine.hashing.images import ImageFinder
+from rayraft.machine.hashing.linear import in_name_order, linear_digest
 from rayraft.machine.hashing.tags import TaggedContent
 from rayraft.machine.pickling.state import (
     added_attributes,
@@ -17,13 +20,17 @@ from rayraft.machine.pickling.state import (
     state_attributes,
 )
 
-MAX_VALUES, MAX_BYTES = 20_000, 4 << 20  # per attribute
+MAX_VALUES, MAX_BYTES = 20_000, 4 << 20  # of any one part
 MAX_CPU_SECONDS = 0.05  # for all attributes
 MAX_ATTRIBUTES = 256  # a state with more is hashed as a whole
 MAX_FAILURES = 2  # per attribute; the first may be due to a garbage collection
 WHOLE_STATE = ""  # the only attribute of a state that is not a dict
-_CONTAINERS = (dict, list, set, deque)
+_CONTAINERS = (dict, list, tuple, set, frozenset, deque)
 _ARRAY_PACKAGES = ("numpy", "pandas", "scipy", "torch")
+
+
+class OverLimit(BaseException):
+    """Ends the hashing of an attribute."""
 
 
 class AttributeHasher:
@@ -44,8 +51,8 @@ class AttributeHasher:
     def _digest(self, name: str, value: Any, tag: str, deadline: float) -> bytes | None:
         if self._failures[name] < MAX_FAILURES and time.thread_time() < deadline:
             with suppress(Exception, OverLimit):
-                _check_size(value)
-                return limited_digest(value, _SmallContent(tag), MAX_VALUES, MAX_BYTES, deadline)
+                content = TaggedContent(tag)
+                return linear_digest(value, content.images, content.without_rows, partial(_check_limits, deadline))
             self._failures[name] += 1
         return None
 
@@ -53,7 +60,7 @@ class AttributeHasher:
 def _named_parts(obj: Any) -> dict[str, Any]:
     cls: type = type(obj)
     hook = getattr(cls, DIGEST_HOOK, None)
-    state = (hook or _state_of)(obj)
+    state = ImageFinder().comparable_state(obj, in_name_order((hook or _state_of)(obj), obj))
     if hook is None and saves_added_attributes(cls):
         return {WHOLE_STATE: state, **added_attributes(obj)}
     parts = state_attributes(state) if type(state) is dict or not (hook or has_custom_state(cls)) else None
@@ -73,10 +80,10 @@ def _state_of(obj: Any) -> Any:
     return state
 
 
-class _SmallContent(TaggedContent):
-    def __call__(self, value: Any) -> Any:
-        _check_size(value)
-        return super().__call__(value)
+def _check_limits(deadline: float, value: Any) -> None:
+    if time.thread_time() > deadline:
+        raise OverLimit
+    _check_size(value)
 
 
 def _check_size(value: Any) -> None:
@@ -90,6 +97,6 @@ def _check_size(value: Any) -> None:
         elif kind.__module__.partition(".")[0] in _ARRAY_PACKAGES and hasattr(kind, "shape"):
             is_large = 8 * math.prod(part.shape) > MAX_BYTES
         else:
-            is_large = issubclass(kind, (str, bytearray, array)) and len(part) > MAX_BYTES
+            is_large = issubclass(kind, (str, bytes, bytearray, array)) and len(part) > MAX_BYTES
         if is_large:
             raise OverLimit

@@ -1,9 +1,11 @@
-"""Hash any Python state, independent of object identity, shared references and set order."""
+"""The hash in records and older logs. It ignores identity and set order, but may visit an object once for each path.
+
+Where nothing stored depends on this form, use `rayraft.machine.hashing.linear`.
+"""
 
 import ctypes
 import hashlib
 import sys
-import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
@@ -57,10 +59,6 @@ class RawBytes(NamedTuple):
 
 class _TooManyRepeats(BaseException):
     """Ends a walk that spends most of its time on objects that it has already hashed."""
-
-
-class OverLimit(BaseException):
-    """Ends a `limited_digest`."""
 
 
 class Walk(dict[int, int]):
@@ -120,45 +118,6 @@ def digest_of(
     except _TooManyRepeats:
         pass
     return with_deep_stack(lambda: _GraphWalk(stand_in, hash_chunk, scheme).graph_of(value).digest())
-
-
-class _LimitedHasher:
-    """A hasher that first passes the size of each update to ``charge``."""
-
-    def __init__(self, charge: Callable[[int], None]) -> None:
-        self._charge, self._hasher = charge, _new_hasher()
-        self.digest = self._hasher.digest
-
-    def update(self, data: bytes) -> None:
-        self._charge(len(data))
-        self._hasher.update(data)
-
-
-def limited_digest(value: Any, stand_in: Callable[[Any], Any], values: int, size: int, deadline: float) -> bytes:
-    """Like `digest_of`, but raise OverLimit beyond so many values or bytes, or a ``deadline`` of `time.thread_time`."""
-    walk = Walk(stand_in)
-    bytes_left = size
-    checked_cost = 0  # the walk's count of values when the limits were last checked
-
-    def charge(length: int) -> None:
-        """Count ``length`` hashed bytes, and raise OverLimit if any limit is exceeded."""
-        nonlocal bytes_left, checked_cost
-        bytes_left -= length
-        if bytes_left < 0:
-            raise OverLimit
-        if walk.cost == checked_cost:  # reading the clock for every update would be slow
-            return
-        if walk.cost > values or time.thread_time() > deadline:
-            raise OverLimit
-        checked_cost = walk.cost
-
-    walk.new_hasher = partial(_LimitedHasher, charge)
-    try:
-        return _digest(value, walk)
-    except _TooManyRepeats, RecursionError:
-        raise OverLimit from None
-    finally:
-        del walk.new_hasher  # a reference cycle would keep parts of the state alive
 
 
 def register_bytes_wrapper(cls: type) -> None:

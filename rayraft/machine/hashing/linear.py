@@ -14,7 +14,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable
 from enum import Enum
-from itertools import batched, chain, compress
+from itertools import batched, chain, compress, islice
 from operator import itemgetter
 from typing import Any, NamedTuple
 
@@ -50,14 +50,18 @@ _LINK, _NAN = ..., ()
 
 
 def linear_digest(
-    value: Any, images: ImageFinder | None = None, stand_in: Callable[[Any], Any] = state_content
+    value: Any,
+    images: ImageFinder | None = None,
+    stand_in: Callable[[Any], Any] = state_content,
+    watch: Callable[[Any], object] = id,
 ) -> bytes:
     """Return 16 bytes that ignore identity and the order of sets and attributes. The order of dicts counts.
 
     ``images`` notes or omits the bytes that pickling hooks make. ``stand_in`` returns what to hash in place of an
     object. It sees the first object of each class, and every one of a class that is hashed by its content.
+    ``watch`` sees each part that may be large before it is read, and can end the work by raising.
     """
-    return _Graph(images or ImageFinder(), stand_in).digest([value])
+    return _Graph(images or ImageFinder(), stand_in, watch).digest([value])
 
 
 def in_name_order(state: Any, owner: Any) -> Any:
@@ -81,7 +85,8 @@ class _Class(NamedTuple):
 class _Graph:
     """The vertices of one value. ``_links`` and ``_budget`` belong to the one that is being described."""
 
-    def __init__(self, images: ImageFinder, stand_in: Callable[[Any], Any]) -> None:
+    def __init__(self, images: ImageFinder, stand_in: Callable[[Any], Any], watch: Callable[[Any], object]) -> None:
+        self._watch = watch
         self._stand_in = stand_in
         self._images = images
         self._vertices: list[Any] = []
@@ -99,6 +104,7 @@ class _Graph:
             return labels[0]
         are_sets = [False]
         for value in self._vertices:  # it grows meanwhile
+            self._watch(value)
             self._links = []
             labels.append(xxh3_128_digest(plain_bytes(self._describe(value))))
             links.append(self._links)
@@ -176,6 +182,7 @@ class _Graph:
         kind: type = type(value)
         known = self._classes.get(id(kind))
         if known is None:
+            self._watch(value)
             self._stand_in(value)
             known = self._classes[id(kind)] = _Class(kind, hashed_name(kind), *_traits(kind))
         return known
@@ -184,6 +191,7 @@ class _Graph:
         """Return what stands for an object, which is usually what pickle would store."""
         parts = self._parts.get(id(value))
         if parts is None:
+            self._watch(value)
             parts = self._special_parts(known, value) if known.is_special else None
             parts = self._parts[id(value)] = parts or self._pickled_parts(known, value)
             self._owners.append(value)
@@ -228,12 +236,13 @@ class _Graph:
             return self._values(items, _MAX_VALUE_DEPTH)
         digests = []
         for chunk in batched(items, _CHUNK_ITEMS, strict=False):
+            self._watch(chunk)
             self._budget = _MAX_VALUES_PER_ITEM * len(chunk)
             digests.append(xxh3_128_digest(plain_bytes(self._column(chunk, ()))))
         return tuple(digests)
 
     def _column(self, column: Any, path: tuple[str, ...]) -> Any:
-        """Describe a sequence of values. ``path`` has the names of the types that hold them."""
+        """Describe a sequence of values. ``path`` has a name for each kind of value that holds them."""
         try:
             kinds = set(map(type, column))
         except TypeError:  # a metaclass can make a class unhashable
@@ -266,9 +275,13 @@ class _Graph:
         name = known.name
         if len(path) >= _MAX_COLUMN_DEPTH:
             return self._linked(column)
-        inner = (*path, name)
-        if kind is list or kind is tuple or kind is dict or kind is set or kind is frozenset:
+        # A dict within one that has the same keys is probably part of a cycle, like an object within one of its class.
+        step = repr([key for key in islice(column[0], _MIN_COLUMN) if type(key) is str]) if kind is dict else name
+        inner = (*path, step)
+        if kind is list or kind is tuple or kind is set or kind is frozenset:
             described = self._containers(column, inner)
+        elif kind is dict:
+            described = None if step != "[]" and step in path else self._containers(column, inner)
         elif name in path or issubclass(kind, (Enum, bytearray, RawBytes, *TYPES_HASHED_BY_NAME)):
             described = None
         elif known.is_record:

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from rayraft.machine.hashing import attributes, digest
+from rayraft.machine.hashing import attributes
 from rayraft.machine.hashing.attributes import MAX_BYTES, MAX_VALUES, AttributeHasher
 from tests.replica.support import Clock
 
@@ -13,18 +13,14 @@ from tests.replica.support import Clock
 @pytest.fixture(autouse=True)
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
-    for module in (attributes, digest):
-        monkeypatch.setattr(module, "time", SimpleNamespace(thread_time=clock.monotonic))
+    monkeypatch.setattr(attributes, "time", SimpleNamespace(thread_time=clock.monotonic))
     return clock
 
 
-def test_hashing_skips_what_is_too_large_deep_or_slow(clock: Clock) -> None:
-    deep: list[Any] = []
-    for _ in range(5000):
-        deep = [deep]
-    state = SimpleNamespace(wide=[[0] * MAX_VALUES], long={bytes(MAX_BYTES)}, deep=deep, small=[[1]] * 100)
+def test_hashing_skips_what_is_too_large_or_slow(clock: Clock) -> None:
+    state = SimpleNamespace(wide=[[0] * (MAX_VALUES + 1)], long={bytes(MAX_BYTES + 1)}, small=[[1]] * 100)
     assert [name for name, each in (AttributeHasher().digests(state, "") or {}).items() if each] == ["small"]
-    clock.step = 0.001
+    clock.step = 0.02
     assert AttributeHasher().digests(SimpleNamespace(small=state.small), "") == {"small": None}
 
 
