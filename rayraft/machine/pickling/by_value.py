@@ -19,7 +19,7 @@ import cloudpickle
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.iterators import restore_itertools_pickling
 from rayraft.machine.pickling.stored_source import SourcePickler
-from rayraft.machine.pickling.type_hints import register_type_hints
+from rayraft.machine.pickling.type_hints import is_importable, register_type_hints
 from rayraft.machine.user_class import without_ray_remote
 from rayraft.util.locks import new_rlock
 
@@ -29,8 +29,7 @@ def make_cached(function: Callable[..., Any], maxsize: int | None, typed: bool) 
 
 
 def _reduce_lru_cache(cached: Any) -> str | tuple[Any, ...]:
-    module = cached.__module__
-    if module != "__main__" and module not in cloudpickle.list_registry_pickle_by_value():
+    if is_importable(cached):
         return str(cached.__qualname__)
     settings = cached.cache_parameters()
     return make_cached, (cached.__wrapped__, settings["maxsize"], settings["typed"])

@@ -2,8 +2,8 @@
 
 By itself, cloudpickle fails on a function whose annotations use an undefined name, drops those of a class unless
 something has read them, and pickles a forward reference with all the globals of its module. It also pickles a ``type``
-alias or a parameter such as ``**P`` by name, which a node cannot look up. Stored pickles name `make_alias` and
-`set_alias_value`.
+alias, a ``NewType`` or a parameter such as ``**P`` by name, which a node cannot look up. Stored pickles name
+`make_alias` and `set_alias_value`.
 """
 
 import ctypes
@@ -69,17 +69,24 @@ def _type_variable_parts(original: Callable[[Any], Any], variable: Any) -> Any:
         return variable.__name__, None, (), False, False, cloudpickle_private.tracker_id(variable)
 
 
-def _is_importable(value: Any) -> bool:
-    found = cloudpickle_private.lookup_module_and_name(value, value.__name__)
+def is_importable(value: Any) -> bool:
+    """Return whether a reader can import this very object by its name."""
+    found = cloudpickle_private.lookup_module_and_name(value, getattr(value, "__qualname__", value.__name__))
     return found is not None and bool(cloudpickle_private.should_pickle_by_reference(found[0]))
 
 
 def _reduce_parameter(parameter: Any) -> str | tuple[Any, ...]:
-    return str(parameter.__name__) if _is_importable(parameter) else (type(parameter), (parameter.__name__,))
+    return str(parameter.__name__) if is_importable(parameter) else (type(parameter), (parameter.__name__,))
+
+
+def _reduce_new_type(new_type: Any) -> str | tuple[Any, ...]:
+    if is_importable(new_type):
+        return str(new_type.__qualname__)
+    return typing.NewType, (new_type.__qualname__, new_type.__supertype__), vars(new_type)
 
 
 def _reduce_alias(alias: Any) -> str | tuple[Any, ...]:
-    if _is_importable(alias):
+    if is_importable(alias):
         return str(alias.__name__)
     arguments = alias.__module__, alias.__name__, alias.__type_params__
     return make_alias, arguments, (_alias_value(alias),), None, None, set_alias_value
@@ -102,6 +109,7 @@ def register_type_hints() -> None:
     """Extend cloudpickle, but not pickle."""
     reducers = cloudpickle.Pickler.dispatch_table
     reducers[typing.TypeAliasType] = _reduce_alias
+    reducers[typing.NewType] = _reduce_new_type
     reducers[typing.ParamSpec] = reducers[typing.TypeVarTuple] = _reduce_parameter
     reducers[typing.ParamSpecArgs] = lambda args: (getattr, (args.__origin__, "args"))
     reducers[typing.ParamSpecKwargs] = lambda kwargs: (getattr, (kwargs.__origin__, "kwargs"))

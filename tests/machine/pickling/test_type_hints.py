@@ -24,6 +24,7 @@ if typing.TYPE_CHECKING:
 type Json = dict[str, Json] | list[Json] | int
 type Tree[T] = T | list[Tree[T]]
 type Money = Decimal | int
+Name = typing.NewType("Name", str)
 
 def logged[**P, R](function: typing.Callable[P, R]) -> typing.Callable[P, R]:
     @functools.wraps(function)
@@ -32,7 +33,7 @@ def logged[**P, R](function: typing.Callable[P, R]) -> typing.Callable[P, R]:
     return wrapper
 """
 BODY = """
-    name: str
+    name: Name
     parent: Item | None = None
 
     @logged
