@@ -80,7 +80,7 @@ from rayraft.workflows.paused_runs import resume_paused
 from rayraft.workflows.run_calls import RunCalls
 from rayraft.workflows.values.call_identity import NO_RECEIVER, OLDER_FORMS, Receiver, call_hash, stable_content
 from rayraft.workflows.values.classes import Classes
-from rayraft.workflows.values.code import Call, PackedCode, flag_as_archived, pack_code
+from rayraft.workflows.values.code import Call, PackedCode, flag_as_archived, pack_code, pack_code_as_source
 from rayraft.workflows.waits import seconds_until
 
 log = logging.getLogger("rayraft")
@@ -412,7 +412,8 @@ class Flow(Primitive):
         with suppress(RayraftError):  # `_start` checks again, where a workflow outlasts an outage
             other = other_python_of(self._coordinator) if required or parent is None else None
         try:
-            code = pack_code(self._function, parent.classes if parent is not None else None)
+            pack = pack_code if other is None else pack_code_as_source
+            code = pack(self._function, parent.classes if parent is not None else None)
             check_size(
                 self._coordinator,
                 f"{name}, including its arguments and dependencies,",

@@ -15,6 +15,7 @@ from rayraft.errors import BadCall, StepTimeout
 from rayraft.formats.step_keys import LegacyStepKeys
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.arguments import PLAIN_TYPES
+from rayraft.machine.pickling.by_value import pickling_by_value
 from rayraft.workflows.engine.backend import WorkflowBackend
 from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.workflows.engine.frames import entry_point
@@ -152,10 +153,10 @@ def _intern_function(function: bytes) -> bytes:
 def _pickle_code(value: Any, classes: Classes, externals: list[Any], *, is_argument: bool) -> bytes:
     """Pickle a step or its arguments. If that fails, let the step's process import the globals that they use."""
     count = len(externals)
-    with suppress(Exception):
+    with suppress(Exception), pickling_by_value(classes.copied_modules):
         return _CallPickler(classes, externals, None, is_argument=is_argument).dumps(value)
     del externals[count:]
-    return _CallPickler(classes, externals, ModuleGlobals(), is_argument=is_argument).dumps(value)
+    return _CallPickler(classes, externals, ModuleGlobals(()), is_argument=is_argument).dumps(value)
 
 
 class _CallPickler(ClassPickler):

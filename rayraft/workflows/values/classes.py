@@ -9,7 +9,7 @@ import io
 import operator
 import pickle
 import pkgutil
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Collection, Generator, Mapping
 from contextlib import contextmanager
 from functools import partial, reduce
 from types import FunctionType, ModuleType
@@ -18,6 +18,7 @@ from typing import Any, Final
 from rayraft.formats.stored_names import pickled_under_stored_name
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.arguments import PICKLE_PROTOCOL, PLAIN_TYPES, ValuePickler
+from rayraft.machine.pickling.by_value import reduce_with_slots
 from rayraft.machine.pickling.stored_source import is_placeholder
 from rayraft.machine.pickling.unpickling import (
     LOADS_OVERRIDE,
@@ -81,6 +82,7 @@ class Classes:
         self.names: dict[type, ClassKey] = {}
         self.tracker_ids: dict[type, str] = {}  # cloudpickle's ID for each class in the process that defined it
         self.modules: dict[int, ModuleType] = {}  # modules that stored code has by value, keyed by id
+        self.copied_modules: Collection[str] = ()  # this process's modules that the run's code has by value
         self.private_modules: PrivateModules | None = None  # if this process has another version of the run's modules
         self.namespace: Mapping[str, Any] = {}  # the function's globals, used if it cannot be pickled
         self._by_name: dict[ClassKey, type] = {}
@@ -89,6 +91,7 @@ class Classes:
         copy = Classes()
         copy.names, copy.tracker_ids, copy.modules = {**self.names}, {**self.tracker_ids}, {**self.modules}
         copy._by_name, copy.private_modules = {**self._by_name}, self.private_modules
+        copy.copied_modules = self.copied_modules
         return copy
 
     def add(self, cls: type, ordinal: int | None = None) -> None:
@@ -220,6 +223,9 @@ class ClassPickler(ValuePickler):
         is_class = issubclass(type(obj), type)
         if is_class and not self._portable and obj in classes.names:
             return known_class, classes.names[obj]
+        kind = type(obj)
+        if hasattr(kind, "__slots__") and kind in classes.names and kind not in self.dispatch_table:
+            return reduce_with_slots(obj)
         reduced = super().reducer_override(obj)
         if not is_class or reduced is NotImplemented or reduced[0] not in _CLOUDPICKLE_CLASS_FACTORIES:
             return reduced

@@ -4,7 +4,7 @@ import dis
 import hashlib
 import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from functools import cache, lru_cache, reduce
 from types import CodeType, FunctionType, ModuleType
@@ -21,6 +21,7 @@ from rayraft.machine.code.modules import (
 )
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.arguments import PLAIN_TYPES, pickle_value
+from rayraft.machine.pickling.by_value import pickling_by_value
 from rayraft.workflows.values.classes import Classes, ClassPickler, ImportedGlobal, step_path
 from rayraft.workflows.values.stored_modules import PrivateModules, RunOverlay
 
@@ -101,17 +102,37 @@ def is_flagged_as_archived(data: bytes) -> bool:
 
 
 def pack_code(call: Call, parent: Classes | None = None) -> PackedCode:
-    """Pickle a call, and collect the source of the user modules that it refers to by name.
+    """Pickle a call together with the user code that it depends on. ``parent`` holds the classes of the calling run.
 
-    Other machines may lack those modules or have different versions. ``parent`` holds the classes of the calling run.
+    Modules are copied where possible, each function with its source, because importing them again would lose the values
+    that the program has given them.
     """
-    try:
-        data = (pickler := _CodePickler(parent, None)).dumps(call)
-    except Exception:  # a script's function may use a lock or a connection that a module has created
-        data = (pickler := _CodePickler(parent, ModuleGlobals())).dumps(call)
-    modules = _collect_module_sources(frozenset(pickler.imports), shipped_modules(parent))
+    own = _user_modules()
+    with suppress(Exception):
+        return _pack(call, own, parent, None)
+    # A module holds a lock or a connection, so the worker imports all modules but the function's package, or all.
+    package = (getattr(call[0], "__module__", None) or MAIN_MODULE).partition(".")[0]
+    if copied := [name for name in own if name.partition(".")[0] == package]:
+        with suppress(Exception):
+            return _pack(call, copied, parent, ModuleGlobals(copied))
+    return pack_code_as_source(call, parent)
+
+
+def pack_code_as_source(call: Call, parent: Classes | None = None) -> PackedCode:
+    """Like `pack_code`, but refer to user modules by name, and collect their source."""
+    return _pack(call, (), parent, ModuleGlobals(()))
+
+
+def _pack(call: Call, copied: Collection[str], parent: Classes | None, shared: ModuleGlobals | None) -> PackedCode:
+    with pickling_by_value(copied):
+        data = (pickler := _CodePickler((), parent, shared)).dumps(call)
+        imports = frozenset(pickler.imports | pickler.owners.difference(copied))
+        modules = _collect_module_sources(imports, shipped_modules(parent))
+        if modules.digest and copied:
+            data = (pickler := _CodePickler(modules.overlay().sources, parent, shared)).dumps(call)
     if modules.digest:
         data += modules.digest.encode() + _MODULES_TRAILER
+    pickler.classes.copied_modules = [name for name in copied if name not in modules.overlay().sources]
     return PackedCode(data, pickler.classes, modules)
 
 
@@ -121,23 +142,25 @@ class ModuleGlobals:
     cloudpickle copies each global that a function uses, even one that it imported from another module.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, copied: Collection[str]) -> None:
+        """``copied`` has the modules that are pickled by value, and that the reader does not import."""
+        self._copied = copied
         self._names: dict[int, tuple[str, str]] = {}
-        for module in filter(_is_shipped, [*sys.modules]):  # a module follows its imports, so the defining one wins
+        for module in _user_modules():  # a module follows its imports, so the defining one wins
             for name, value in [*getattr(sys.modules.get(module), "__dict__", {}).items()]:
                 if name.isidentifier() and not name.startswith("__"):
                     self._names.setdefault(id(value), (module, name))
 
     def reduce_function(self, function: FunctionType, reduced: Any) -> Any:
         """Adapt ``reduced``, which pickles a function by value."""
-        if (imported := _imported_step(function)) is not None:
+        if function.__module__ not in self._copied and (imported := _imported_step(function)) is not None:
             return imported.reduce_as_object()
         make, args, (attributes, slots), *rest = reduced
         used = {name: self._by_name_if_unpicklable(value) for name, value in slots["__globals__"].items()}
         return make, args, (attributes, slots | {"__globals__": used}), *rest
 
     def _by_name_if_unpicklable(self, value: Any) -> Any:
-        if type(value) in PLAIN_TYPES or (name := self._names.get(id(value))) is None:
+        if type(value) in PLAIN_TYPES or (name := self._names.get(id(value))) is None or name[0] in self._copied:
             return value
         try:
             pickle_value(value)
@@ -159,17 +182,21 @@ def _imported_step(function: FunctionType) -> ImportedGlobal | None:
 class _CodePickler(ClassPickler):
     """Collects in ``imports`` the modules that loading or running the code imports."""
 
-    def __init__(self, parent: Classes | None, shared: ModuleGlobals | None) -> None:
+    def __init__(self, imported: Collection[str], parent: Classes | None, shared: ModuleGlobals | None) -> None:
+        """Pickle classes from the ``imported`` modules by name, because the worker imports those anyway."""
         self.classes = Classes() if parent is None else parent.copy()
         super().__init__(self.classes, registers=True)
         self.imports: set[str] = set()
-        self._shared = shared
+        self.owners: set[str] = set()  # the modules of the other objects, which are imported unless they are copied
+        self._imported, self._shared = imported, shared
 
     def reducer_override(self, obj: Any) -> Any:
         if type(obj) is FunctionType and _CLOUDPICKLE_GLOBALS.get(obj.__name__) is obj:
             return NotImplemented  # every pickle names several of these helpers, and the general lookup is slow
-        if type(obj) is FunctionType and (imported := self.classes.private_name_of(obj) or _imported_step(obj)):
+        if type(obj) is FunctionType and (imported := self.classes.private_name_of(obj)):
             return imported.reduce_as_object()
+        if issubclass(type(obj), type) and obj.__module__ in self._imported and _is_importable(obj):
+            return NotImplemented
         reduced = super().reducer_override(obj)
         if type(obj) is FunctionType and reduced is not NotImplemented:
             self.imports.update(_imported_module_names(obj.__code__, obj.__globals__.get("__package__") or ""))
@@ -179,8 +206,12 @@ class _CodePickler(ClassPickler):
         elif type(obj) is ModuleType and self.dispatch_table[ModuleType](obj)[1] == (obj.__name__,):
             self.imports.add(obj.__name__)
         elif reduced is NotImplemented and type(module := getattr(obj, "__module__", None)) is str:
-            self.imports.add(module)  # any object may pickle as its name, as an `lru_cache` does
+            self.owners.add(module)  # any object may pickle as its name, as an `lru_cache` does
         return reduced
+
+
+def _is_importable(cls: type) -> bool:
+    return cloudpickle_private.lookup_module_and_name(cls, cls.__qualname__) is not None
 
 
 @lru_cache(maxsize=4096)
@@ -233,6 +264,10 @@ def _file_versions(files: dict[str, str]) -> list[tuple[str, int, int]]:
             status = os.stat(file)
             versions.append((file, status.st_mtime_ns, status.st_size))
     return versions
+
+
+def _user_modules() -> list[str]:
+    return [name for name in [*sys.modules] if _is_shipped(name)]
 
 
 @cache

@@ -1,4 +1,4 @@
-"""The code of a run refers to the user's modules by name, and comes with their source."""
+"""The code of a run has the values of its modules, and imports those that cannot be pickled."""
 
 import importlib
 import shutil
@@ -10,8 +10,14 @@ from typing import Any
 
 import pytest
 
+from rayraft import Flow
+from rayraft.client.handle import Handle
+from rayraft.workflows.engine.remote_steps import _pickle_code
 from rayraft.workflows.values.classes import Classes
 from rayraft.workflows.values.code import pack_code
+from tests.workflows.support import anew, coord, drain, kept  # noqa: F401
+
+# ruff: noqa: F811
 
 RESOURCES = {
     "variable": "import contextvars\nresource = contextvars.ContextVar('tenant')",
@@ -34,6 +40,39 @@ FLOWS = """
 
     def make():
         return lambda: (use(), {name} and currency)
+"""
+SETTINGS = """
+    import functools
+
+    RATE, TABLE = 1, {}
+
+    class Limits:
+        size = 1
+
+    @functools.cache
+    def size():
+        return Limits.size
+
+    def describe():
+        return RATE, TABLE, size()
+"""
+BILLING = """
+    import dataclasses, rayraft
+    from bakery import settings
+
+    @dataclasses.dataclass(slots=True)
+    class Bill:
+        total: int
+
+    def bill():
+        return Bill(7)
+
+    @rayraft.step
+    def read():
+        return settings.describe()
+
+    def main():
+        return settings.RATE, read(), read.remote().result()
 """
 
 
@@ -81,10 +120,50 @@ def test_worker_imports_unpicklable_globals_from_the_shipped_modules(
     with code.modules.overlay().installed():
         used, currency = Classes().load_code(code.data)[0]()
         assert used is sys.modules[module].resource
-    assert currency == ("NOK" if is_local else "EUR"), "only a copy has state set after import"
+    assert currency == ("NOK" if module == "oven" or is_local else "EUR"), "only a copy has state set after import"
 
 
 def test_unpicklable_workflow_argument_is_rejected_even_if_it_is_a_module_global(root: Path) -> None:
     flows = import_flows(root, "bakery/context.py", "lock", "from .context import resource", "resource")
     with pytest.raises(TypeError, match="cannot pickle"):
         pack_code((flows.main, (flows.resource,), {}))
+
+
+def import_billing(root: Path) -> Any:
+    """Import a workflow, and configure its modules."""
+    (root / "bakery/__init__.py").touch()
+    (root / "bakery/settings.py").write_text(textwrap.dedent(SETTINGS))
+    (root / "bakery/billing.py").write_text(textwrap.dedent(BILLING))
+    importlib.invalidate_caches()
+    billing = importlib.import_module("bakery.billing")
+    billing.settings.TABLE["tea"] = 3
+    billing.settings.Limits.size = 4
+    return billing
+
+
+def test_each_started_run_keeps_the_values_that_its_modules_had(root: Path, coord: Handle) -> None:
+    billing = import_billing(root)
+    for rate in (2, 5):
+        billing.settings.RATE = rate
+        Flow(coord, str(rate), billing.main).start()
+    forget_modules()
+    drain(coord)
+    for rate in (2, 5):
+        seen = rate, {"tea": 3}, 4
+        assert Flow(coord, str(rate)).result() == (rate, seen, seen)
+
+
+def test_result_with_slots_loads_as_the_class_of_the_application(root: Path, coord: Handle) -> None:
+    billing = import_billing(root)
+    run = Flow(coord, "bill", billing.bill).start()
+    drain(coord)
+    assert run.result() == billing.Bill(7)
+
+
+def test_remote_step_of_an_application_gets_the_values_of_its_modules(root: Path) -> None:
+    billing = import_billing(root)
+    classes = pack_code((billing.main, (), {})).classes.copy()
+    billing.settings.RATE = 2
+    data = _pickle_code(billing.read.function, classes, [], is_argument=False)
+    forget_modules()
+    assert Classes().load_code(data)() == (2, {"tea": 3}, 4)

@@ -12,7 +12,7 @@ import pytest
 from rayraft import Flow
 from rayraft.client.handle import Handle
 from rayraft.machine.pickling.portable import find_code
-from rayraft.workflows.values.code import pack_code
+from rayraft.workflows.values.code import pack_code, pack_code_as_source
 from tests.workflows.support import anew, coord, drain, kept  # noqa: F401
 
 # ruff: noqa: F811
@@ -97,7 +97,7 @@ def deploy(root: Path, version: str, header: str = "") -> Any:
     return importlib.import_module("mill.flows")
 
 
-def test_code_of_a_module_holds_no_bytecode(root: Path) -> None:
+def test_code_of_a_module_that_cannot_be_pickled_holds_no_bytecode(root: Path) -> None:
     flows = deploy(root, "old")
     code = pack_code((flows.main, (flows.Sack(1), flows.grind, flows.grain.price), {}))
     assert find_code(code.data) == ""
@@ -105,7 +105,8 @@ def test_code_of_a_module_holds_no_bytecode(root: Path) -> None:
 
 
 def test_module_of_a_value_that_pickles_as_its_name_is_stored(root: Path) -> None:
-    assert "mill.grain" in pack_code((id, (deploy(root, "old").grain.price,), {})).modules.overlay().sources
+    code = pack_code_as_source((id, (deploy(root, "old").grain.price,), {}))
+    assert "mill.grain" in code.modules.overlay().sources
 
 
 @pytest.mark.parametrize("is_deleted", [False, True])
