@@ -22,6 +22,7 @@ import rayraft
 from rayraft.coordination.mailbox import Mailbox
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.testing import Sandbox, blueprint
+from rayraft.testing.clock import SandboxClock
 from tests.coordination.support import WAIT_TIMEOUT, Thread
 from tests.docs.pages import ROOT, blocks
 from tests.machine.support import for_both_stores
@@ -250,7 +251,8 @@ def test_delayed_job_becomes_available_when_the_sandbox_clock_advances(sandbox: 
 def test_advancing_by_a_delay_ends_it_even_if_no_real_time_passes(
     delay: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rayraft.testing.clock.time", SimpleNamespace(time=lambda: 1.8e9, monotonic=lambda: 1000.0))
+    monkeypatch.setattr(SandboxClock, "monotonic", lambda self: 1000.0 + self.skipped_seconds)
+    monkeypatch.setattr(SandboxClock, "now", lambda self: 1.8e9 + self.skipped_seconds)
     with Sandbox() as sandbox:
         queue = rayraft.Queue(sandbox.start(rayraft.Coordinator), "mail")
         queue.put("reminder", delay=delay)

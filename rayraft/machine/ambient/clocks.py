@@ -8,6 +8,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from contextlib import ExitStack
 from datetime import UTC, date, datetime, tzinfo
 from functools import partial
 from typing import Any
@@ -17,11 +18,10 @@ from rayraft.machine.ambient.entry_clock import NS_PER_MS, Reading
 from rayraft.machine.api.apply_context import APPLY_CONTEXT, CONSTRUCTOR
 from rayraft.machine.api.context import QUERY_TIME, now, wall_time
 from rayraft.machine.wire.requests import RECOVERY_RULES
-from rayraft.util.redirect import Function, redirect, redirect_class_method
+from rayraft.util.redirect import Function, builtin_subclass, redirect_builtin, redirect_class_method
 
 NS_PER_SECOND = 1_000_000_000
 _DURATION_CLOCKS = ("monotonic", "perf_counter", "process_time", "thread_time")
-_TIME = dict(vars(time))  # a user's test may have patched the module by the time that it starts an object
 
 
 class _FirstQueryReading(threading.local):
@@ -32,30 +32,30 @@ class _FirstQueryReading(threading.local):
 _first_query_reading = _FirstQueryReading()
 
 
-def redirect_clocks() -> None:
-    _redirect(_TIME["time"], lambda original: wall_ns() / NS_PER_SECOND)
-    _redirect(_TIME["time_ns"], lambda original: wall_ns())
+def redirect_clocks(undo: ExitStack) -> None:
+    def redirect(name: str, replacement: Function) -> None:
+        redirect_builtin(time, name, partial(_in_users_methods, replacement), undo)
+
+    def redirect_method(cls: type, name: str, replacement: Function) -> None:
+        redirect_class_method(cls, name, lambda owner, real: _in_users_methods(partial(replacement, owner), real), undo)
+
+    redirect("time", lambda original: wall_ns() / NS_PER_SECOND)
+    redirect("time_ns", lambda original: wall_ns())
     for name in _DURATION_CLOCKS:
-        _redirect(_TIME[name], lambda original: _monotonic_ns() / NS_PER_SECOND)
-        _redirect(_TIME[f"{name}_ns"], lambda original: _monotonic_ns())
-    _redirect(_TIME["clock_gettime"], partial(_read_clock, lambda ns: ns / NS_PER_SECOND))
-    _redirect(_TIME["clock_gettime_ns"], partial(_read_clock, int))
+        redirect(name, lambda original: _monotonic_ns() / NS_PER_SECOND)
+        redirect(f"{name}_ns", lambda original: _monotonic_ns())
+    redirect("clock_gettime", partial(_read_clock, lambda ns: ns / NS_PER_SECOND))
+    redirect("clock_gettime_ns", partial(_read_clock, int))
     for name in ("ctime", "gmtime", "localtime"):
-        _redirect(_TIME[name], _convert_seconds)
-    _redirect(_TIME["asctime"], partial(_format_time, 0))
-    _redirect(_TIME["strftime"], partial(_format_time, 1))
-    _redirect(_TIME["sleep"], _sleep)
-    _redirect_class_method(date, "today", _today)
-    _redirect_class_method(datetime, "now", _now)
-    _redirect_class_method(datetime, "utcnow", _utcnow)
-
-
-def _redirect(function: Function, replacement: Function) -> None:
-    redirect(function, partial(_in_users_methods, replacement))
-
-
-def _redirect_class_method(cls: type, name: str, replacement: Callable[..., Any]) -> None:
-    redirect_class_method(cls, name, lambda owner, original: _in_users_methods(partial(replacement, owner), original))
+        redirect(name, _convert_seconds)
+    redirect("asctime", partial(_format_time, 0))
+    redirect("strftime", partial(_format_time, 1))
+    redirect("sleep", _sleep)
+    real_date = builtin_subclass(object, "date")
+    real_datetime = builtin_subclass(real_date, "datetime")
+    redirect_method(real_date, "today", _today)
+    redirect_method(real_datetime, "now", _now)
+    redirect_method(real_datetime, "utcnow", _utcnow)
 
 
 def _in_users_methods(replacement: Function, original: Function) -> Function:

@@ -6,6 +6,7 @@ All replicas may find the same file, so comparing them does not show that a repl
 import os
 import sys
 import threading
+from functools import cache
 from pathlib import Path
 from typing import Any
 from weakref import WeakSet
@@ -32,7 +33,9 @@ _constant_paths = [os.devnull, LOCAL_ZONE_FILE, "/etc/timezone", str(ZONE_DIRECT
 _helpers = WeakSet[threading.Thread]()  # the threads that commands have started, which a pool keeps for later ones
 
 
+@cache
 def watch_outside() -> None:
+    """Add the hook, once. Python cannot remove it, but it does nothing outside a command."""
     import zoneinfo  # it loads Python's build configuration, which a client does not need
 
     _constant_paths.extend(zoneinfo.TZPATH)

@@ -8,6 +8,7 @@ import os
 import random
 import sys
 import uuid
+from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
@@ -17,46 +18,46 @@ from rayraft.machine.ambient.entry_clock import NS_PER_MS
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.pickling.global_generators import GlobalGenerators
 from rayraft.machine.wire.requests import RECOVERY_RULES
-from rayraft.util.redirect import Function, redirect
+from rayraft.util.redirect import Function, builtins_of, redirect_builtin, redirect_python_function
 
 _SEED_BITS = 256
 _GREGORIAN_EPOCH_OFFSET = 0x01B21DD213814000  # from 1582 to 1970, in the 100 ns units of a UUID's time
 _MULTICAST_BIT = 1 << 40  # marks the node of a UUID as random (RFC 9562)
 _UUID_VARIANT = 0b10
 _SHARED: Any = vars(random)["_inst"]  # the functions of `random` are its methods
-# A user's test may have patched the modules by the time that it starts an object.
-_OS, _RANDOM, _UUID = dict(vars(os)), dict(vars(random)), dict(vars(uuid))
+_UUID = dict(vars(uuid))  # a user's test may have patched the module by the time that it starts an object
 
 
-def redirect_random_sources() -> None:
-    _redirect(_OS["urandom"], _urandom)
-    if "getrandom" in _OS:  # only Linux has it
-        _redirect(_OS["getrandom"], _getrandom)
+def redirect_random_sources(undo: ExitStack) -> None:
+    system = sys.modules[os.name]  # the built-in module behind `os`
+    redirect_builtin(system, "urandom", partial(_in_commands, _urandom), undo)
+    redirect_builtin(system, "getrandom", partial(_in_commands, _getrandom), undo)  # only Linux has it
+    shared_methods = {method.__name__: method for method in builtins_of(_SHARED)}
     for name in ("random", "getrandbits"):
-        function = _RANDOM[name]
-        _redirect(function, partial(_draw_from_shared, name))
-        setattr(_SHARED, name, function)  # its other methods, such as `randint`, draw with these two
-    _redirect(type(_SHARED).seed, _seed)
-    _redirect(type(_SHARED).getstate, _call_method)
-    _redirect(type(_SHARED).setstate, _setstate)
-    _redirect(type(_SHARED).gauss, _call_method)  # it keeps a value for its next call
-    _redirect(_UUID["uuid1"], _uuid1)
-    _redirect(_UUID["uuid6"], _uuid6)
-    _redirect(_UUID["uuid7"], _uuid7)
+        redirect_builtin(_SHARED, name, partial(_in_commands, partial(_draw_from_shared, name)), undo)
+        setattr(_SHARED, name, shared_methods[name])  # its other methods, such as `randint`, draw with these two
+        undo.callback(delattr, _SHARED, name)
+    for function, replacement in (
+        (type(_SHARED).seed, _seed),
+        (type(_SHARED).getstate, _call_method),
+        (type(_SHARED).setstate, _setstate),
+        (type(_SHARED).gauss, _call_method),  # it keeps a value for its next call
+        (_UUID["uuid1"], _uuid1),
+        (_UUID["uuid6"], _uuid6),
+        (_UUID["uuid7"], _uuid7),
+    ):
+        redirect_python_function(function, partial(_in_commands, replacement), undo)
 
 
-def _redirect(function: Function, replacement: Function) -> None:
-    """Make ``function`` call ``replacement(original, ...)`` in commands."""
+def _in_commands(replacement: Function, original: Function) -> Function:
+    """Return a function that calls ``replacement(original, ...)`` in commands, and else ``original``."""
 
-    def wrap(original: Function) -> Function:
-        def choose(*args: Any, **kwargs: Any) -> Any:
-            if is_in_current_command() and is_users_reading(sys._getframe(1)):
-                return replacement(original, *args, **kwargs)
-            return original(*args, **kwargs)
+    def choose(*args: Any, **kwargs: Any) -> Any:
+        if is_in_current_command() and is_users_reading(sys._getframe(1)):
+            return replacement(original, *args, **kwargs)
+        return original(*args, **kwargs)
 
-        return choose
-
-    redirect(function, wrap)
+    return choose
 
 
 def _urandom(original: Function, size: int, /) -> bytes:

@@ -252,5 +252,6 @@ def _borrow_after_loading(name: str, loader: Any) -> None:
     loader.exec_module = load_and_borrow
 
 
-def watch_imports() -> None:
-    sys.meta_path.insert(0, _ImportWatcher())
+def watch_imports(undo: ExitStack) -> None:
+    sys.meta_path.insert(0, watcher := _ImportWatcher())
+    undo.callback(sys.meta_path.remove, watcher)
