@@ -362,3 +362,18 @@ def test_state_that_cannot_be_loaded_whole_is_refused(make: Callable[[], Any], c
     machine._object.items["key"] = make()
     with pytest.raises(ClassNotLoadable, match=cause):
         restored(Shelf, saved(machine))
+
+
+class Database:
+    class Table:
+        rows = 3
+
+    def __init__(self) -> None:
+        self.table = self.Table()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.table, name)
+
+
+def test_the_fallback_finds_a_nested_class() -> None:
+    assert loads(dumps(Database()), {}).rows == 3

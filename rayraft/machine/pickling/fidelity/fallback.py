@@ -22,7 +22,7 @@ from rayraft.machine.pickling.fidelity.subclasses import (
     is_whole_without_constructor,
     overrides,
 )
-from rayraft.machine.wire.requests import FALLBACK_RULES
+from rayraft.machine.wire.requests import FALLBACK_RULES, RECOVERY_RULES
 
 _INCOMPLETE_OBJECT_ERRORS = (AssertionError, AttributeError, LookupError, RecursionError, TypeError, ValueError)
 _VALUE_TYPES = (tuple, str, bytes, int, float)
@@ -90,11 +90,21 @@ class _FallbackUnpickler(pickle._Unpickler):
 
     def __init__(self, stream: BinaryIO, find_class: Callable[[str, str], Any], reused: list[Any] | None) -> None:
         super().__init__(stream)
-        self.find_class = find_class  # type: ignore[method-assign,assignment]
+        self._find_class = find_class
         self.instances: list[Any] = []
         self._reused = None if reused is None else iter(reused)
         self._hashes: list[tuple[Any, int]] = []  # of the keys that are not scalars
         self._has_skipped_keys = False
+
+    def find_class(self, module: str, name: str) -> Any:
+        try:
+            return self._find_class(module, name)
+        except AttributeError:
+            # The first unpickler may have reset itself to protocol 0, which has no dotted names.
+            outer, _, inner = name.rpartition(".")
+            if not outer or APPLY_CONTEXT.predates(RECOVERY_RULES):
+                raise
+            return getattr(self.find_class(module, outer), inner)
 
     def is_complete(self) -> bool:
         return not self._has_skipped_keys and all(hash(key) == before for key, before in self._hashes)
