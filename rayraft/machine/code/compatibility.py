@@ -114,8 +114,8 @@ class CompatibilityCheck:
             tables.append(table)
 
     def _successor(self, cls: type) -> type:
-        successor: type = self._new.names.get(class_key(cls), cls)
-        return successor
+        successor = self._new.names.get(class_key(cls))
+        return successor if isinstance(successor, type) else cls  # its module may have Ray's wrapper under that name
 
     def _is_incompatible(self, cls: type) -> bool:
         has_slots = hasattr(cls, "__slots__")  # which hide the defaults
