@@ -28,6 +28,7 @@ from rayraft.errors import (
 from rayraft.machine.api.guards import ray_method_options
 from rayraft.machine.calls import freeze_result, node_warnings, unwrap_result, warn_once
 from rayraft.machine.idempotency import ACTOR_KEYS
+from rayraft.machine.pickling.fidelity.subclasses import register_error_class
 from rayraft.machine.pickling.unpickling import (
     LOADS_OVERRIDE,
     ResultUnpickler,
@@ -275,6 +276,7 @@ class _Outcome:
         LOADS_OVERRIDE.reset(self._token)
         if error is not None and error is self._received and not isinstance(error, Exception):
             raise CommandFailed(f"the method raised {error!r:.200}, which Ray cannot pass to a caller") from error
+        register_error_class(type(error))
         if isinstance(error, Exception) and self._has_script_class:
             raise _Forwarded(error) from error
 

@@ -99,9 +99,9 @@ def add_sent_sources(stored: Iterable[tuple[Any, ...]]) -> None:
         _show_in_tracebacks(source)
 
 
-def dumps_with_source(value: Any) -> bytes:
+def dumps_with_source(value: Any, pickler: type[SourcePickler] = SourcePickler) -> bytes:
     stream = BytesIO()
-    SourcePickler(stream, 5).dump(value)
+    pickler(stream, 5).dump(value)
     return stream.getvalue()
 
 

@@ -15,6 +15,7 @@ from typing import Any, NoReturn
 
 from rayraft.errors import BadConfiguration
 from rayraft.machine.api.decorators import method_guard
+from rayraft.machine.pickling.fidelity.subclasses import register_error_class
 from rayraft.machine.user_class import MARK_ATTRIBUTE
 from rayraft.ray.durable import hosting, loading
 from rayraft.ray.durable.call import Call, Method
@@ -277,6 +278,7 @@ async def _attempt_async(call: Call, work: Callable[[], Awaitable[Any]]) -> Outc
 def _failure(error: BaseException) -> Outcome:
     if hosting.is_crash(error) or isinstance(error, GeneratorExit):
         raise error
+    register_error_class(type(error))
     return Outcome(error, is_error=True)
 
 

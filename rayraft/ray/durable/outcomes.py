@@ -11,6 +11,7 @@ import msgspec
 
 from rayraft.errors import CommandFailed
 from rayraft.machine.pickling.arguments import PICKLE_PROTOCOL, PLAIN_TYPES
+from rayraft.machine.pickling.fidelity.subclasses import register_error_class
 from rayraft.ray.durable.layout import OUTCOMES_PREFIX
 from rayraft.ray.durable.values import Codec
 
@@ -49,6 +50,7 @@ class Outcome(NamedTuple):
 
     def unwrap(self) -> Any:
         if self.is_error:
+            register_error_class(type(self.value))  # a restarted actor has only loaded it
             raise self.value
         return self.value
 

@@ -65,6 +65,20 @@ def subclass_reducer(cls: type, report_loss: Report) -> Callable[[Any], Any] | N
     return partial(_reduce_container, base) if overrides(cls, *_REBUILT_BY[base]) else None
 
 
+def error_reducer(cls: type) -> Callable[[Any], Any] | None:
+    """Return a reducer if ``cls`` is an exception that pickle would rebuild through its own methods."""
+    if not issubclass(cls, BaseException) or cls.args is not BaseException.args:
+        return None
+    base = builtin_base(cls)
+    return partial(_reduce_exception, base) if base and overrides(cls, "__new__", "__init__", "__setattr__") else None
+
+
+def register_error_class(cls: type) -> None:
+    """Give the `error_reducer` to the picklers that rayraft does not create, such as Ray's."""
+    if (reducer := error_reducer(cls)) is not None:
+        copyreg.pickle(cls, reducer)
+
+
 def is_whole_without_constructor(cls: type, base: type) -> bool:
     """Return whether a plain pickle that calls a subclass's constructor also has all that the constructor sets."""
     return base not in (dict, list, *_DROPPING_ATTRIBUTES) and not _field_names(cls)
@@ -92,7 +106,13 @@ def _reduce_exception(base: Any, error: BaseException) -> tuple[Any, ...]:
         for name, value in exception_fields(error).items()
         if name not in _OMITTED_FIELDS and type(getattr(cls, name)) is MemberDescriptorType  # not a property
     }
-    return Deferred(getattr, base, "__new__"), (cls, *args), {"args": args, **fields, **_slots(error), **vars(error)}
+    new, state = Deferred(getattr, base, "__new__"), {"args": args, **fields, **_slots(error), **vars(error)}
+    if isinstance(error, BaseExceptionGroup) and overrides(cls, "__new__"):
+        args = error.message, error.exceptions
+    if not overrides(cls, "__setattr__"):
+        return new, (cls, *args), state
+    set_attribute = Deferred(partial, BaseException.__setattr__, error)  # the class may be frozen
+    return new, (cls, *args), Deferred(list, Deferred(starmap, set_attribute, [*state.items()])), None, None, is_
 
 
 def _reduce_counter(base: Any, report_loss: Report, container: Any) -> Any:
