@@ -4,6 +4,7 @@ import hashlib
 import io
 import struct
 from collections.abc import Callable
+from functools import partial
 from itertools import count, repeat
 from typing import Any, BinaryIO
 
@@ -31,7 +32,7 @@ from rayraft.machine.hashing.tags import (
 )
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.outcomes import OutcomeRecorder
-from rayraft.machine.pickling.recursion import save_to_bytes, set_recursion_headroom
+from rayraft.machine.pickling.recursion import save_to_bytes, set_recursion_headroom, with_fixed_limit
 from rayraft.machine.pickling.yielding_reader import contains_bytes
 from rayraft.machine.protocol import CommandTarget, MachineDescription, QueryTarget
 from rayraft.machine.sessions import SessionTable
@@ -265,15 +266,15 @@ class ReplicatedMachine:
         if type(requests) is not list:  # a `Fragment`, whose request is applied once it is complete
             whole_request = self.fragments.add(entry.term, requests)
             requests = [] if whole_request is None else [whole_request]
-        set_recursion_headroom()  # so that a recursive command overflows at the same depth on every node
         # `map` adds no frame below the commands, whose stack depth must be the same in every version.
         positions = count()
         lazy_replies = map(self._apply_request, repeat(entry.index), positions, requests)
         if self.machine.has_user_class or batch.seed:  # an upgrade of a built-in class may run a user's migration
             APPLY_CONTEXT.on_outside = self.observer.note_outside
             with APPLY_CONTEXT.during_users_entry(self.services):
-                replies = list(lazy_replies)
+                replies = with_fixed_limit(partial(list, lazy_replies))
         else:
+            set_recursion_headroom()  # so that a deep value overflows at the same depth on every node
             replies = list(lazy_replies)
         if self.observer.is_observing or self.observer.outside_commands:
             self.observer.end_entry(entry.index, entry.term)

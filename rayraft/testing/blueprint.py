@@ -65,11 +65,12 @@ class Blueprint:
                 machine.restore(io.BytesIO(self._initial_state))
             return machine
         machine = self._construct()
-        if not self.is_builtin:
-            self._initial_state = snapshot_of(machine)
-            self._global_state = GlobalState(self.cls, None)
-            self._global_state.check_iterators()
-        return machine
+        if self.is_builtin:
+            return machine
+        self._initial_state = snapshot_of(machine)
+        self._global_state = GlobalState(self.cls, None)
+        self._global_state.check_iterators()
+        return self.build()  # a node, too, serves a copy that it has loaded
 
     def _construct(self) -> ReplicatedMachine:
         _, args, kwargs = loads(self._pickled_class_and_arguments, self._shipped_classes)

@@ -96,13 +96,14 @@ class LocalGroup:
         self.node.stop(closed := ClientClosed(SANDBOX_CLOSED_MESSAGE))
         self._disconnect(closed)
         self.run_host.join()
-        with replica_execution_context():
-            try:
-                if self.should_verify_replay and not has_failed:
+        try:
+            if self.should_verify_replay and not has_failed:
+                with replica_execution_context():
                     self.node.verify_replay()
-            finally:
-                self.blueprint.reset_class_attributes()
-                del _open_groups[self._registry_key]
+        finally:
+            self.node.release()
+            self.blueprint.reset_class_attributes()
+            del _open_groups[self._registry_key]
 
     def _disconnect(self, reason: RayraftError) -> None:
         with self._lock:

@@ -5,6 +5,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from math import inf
 from queue import Empty, SimpleQueue
 from typing import Any, cast
@@ -14,7 +15,9 @@ from rayraft.client.requests.leader_discovery import View
 from rayraft.errors import BadConfiguration, RayraftError, StateDiverged
 from rayraft.machine.api.context import APPLY_CONTEXT, using_wall_clock
 from rayraft.machine.coordination.workflows import Workflows
+from rayraft.machine.object_thread import ObjectThread
 from rayraft.machine.paused_runs import workflows_of
+from rayraft.machine.pickling.recursion import RECURSION_LIMIT
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.wire.archived_calls import ArchivedCall, envelop
 from rayraft.machine.wire.requests import CommandBatch, Status, encode_batch, reply
@@ -75,10 +78,35 @@ class LocalNode:
         self._cluster_id = new_cluster_id()
         self._clock_offset_seconds = 0.0  # keeps log time from falling behind the sandbox clock
         self._inbox: SimpleQueue[Callable[[Replica], object]] = SimpleQueue()
-        with replica_execution_context(), using_wall_clock(clock.now):
-            self._start_replica()
+        self._object_thread = ObjectThread("rayraft-sandbox-object")
+        with _replica_lock:
+            self._found_limit = sys.getrecursionlimit()
+            sys.setrecursionlimit(max(self._found_limit, RECURSION_LIMIT))
+        try:
+            with replica_execution_context():
+                self._on_object_thread(self._start_replica)
+        except BaseException:
+            self.release()
+            raise
         self._thread = threading.Thread(target=self._run_event_loop, name="rayraft-sandbox-node", daemon=True)
         self._thread.start()
+
+    def _on_object_thread[Result](self, work: Callable[[], Result]) -> Result:
+        """Return ``work()``, which may touch the object. Call this within `replica_execution_context`."""
+
+        def run() -> Result:
+            with using_wall_clock(self._clock.now):
+                return work()
+
+        return self._object_thread.run(run)
+
+    def release(self) -> None:
+        """End the object's thread, and give the process its recursion limit back."""
+        self._object_thread.finish()
+        self._object_thread.join()
+        with _replica_lock:
+            if self._found_limit < RECURSION_LIMIT == sys.getrecursionlimit():
+                sys.setrecursionlimit(self._found_limit)
 
     def _now(self) -> float:
         return self._clock.monotonic() + self._clock_offset_seconds
@@ -116,12 +144,9 @@ class LocalNode:
             except Empty:
                 work = _noop
             try:
-                with replica_execution_context(), using_wall_clock(self._clock.now):
+                with replica_execution_context():
                     if self.shutdown_error is None:
-                        APPLY_CONTEXT.time = self._replica.machine.time  # a query may be answered immediately
-                        self._blueprint.guard_against_ray_work()
-                        work(self._replica)
-                        self._run_loop_iteration()
+                        self._on_object_thread(partial(self._serve, work))
                         timeout = min(max(0.0, self._replica.next_deadline - self._now()), 60.0)
             except BaseException as error:  # a real node's process would exit here
                 self.shutdown_error = (
@@ -129,10 +154,15 @@ class LocalNode:
                 )
                 self._on_failure(self.shutdown_error)
 
+    def _serve(self, work: Callable[[Replica], object]) -> None:
+        APPLY_CONTEXT.time = self._replica.machine.time  # a query may be answered immediately
+        self._blueprint.guard_against_ray_work()
+        work(self._replica)
+        self._run_loop_iteration()
+
     def _run_loop_iteration(self) -> None:
         APPLY_CONTEXT.time = self._replica.machine.time
-        with using_wall_clock(self._clock.now):
-            self._replica.turn(self._now())
+        self._replica.turn(self._now())
 
     def _log_time(self) -> int:
         return self._replica.log_time.read(self._now())
@@ -155,6 +185,9 @@ class LocalNode:
 
     def advance_log_time(self) -> None:
         """Append the current time to the log, so that it survives a restart, and run the timers that are due."""
+        self._on_object_thread(self._advance_log_time)
+
+    def _advance_log_time(self) -> None:
         replica = self._replica
         self._run_loop_iteration()
         replica.raft.propose(
@@ -165,6 +198,9 @@ class LocalNode:
 
     def verify_replay(self) -> None:
         """Replay the log on a second object and compare. Class attributes keep the second object's values."""
+        self._on_object_thread(self._verify_replay)
+
+    def _verify_replay(self) -> None:
         self._archive_entries()
         self._blueprint.verify_replay(self._archived_log_entries, self._replica.machine.digest())
 
@@ -175,6 +211,9 @@ class LocalNode:
 
     def restart(self, *, verify: bool) -> None:
         """Replace the replica with one restored from a snapshot. Clients retry the requests in flight."""
+        self._on_object_thread(partial(self._restart, verify=verify))
+
+    def _restart(self, *, verify: bool) -> None:
         old = self._replica
         self.advance_log_time()
         self._archive_entries()

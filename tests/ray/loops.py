@@ -12,6 +12,7 @@ from rayraft.client.requests.leader_discovery import View
 from rayraft.links.frames import Kind
 from rayraft.links.link import Link
 from rayraft.machine.calls import decode_results, encode_call
+from rayraft.machine.object_thread import ObjectThread
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.wire.requests import Status, encode_open_session, encode_request
@@ -79,14 +80,14 @@ class Loops:
         for node in self.voters:
             self.loops[node] = self._make(node)
         for loop in self.loops.values():
-            loop.start()
+            loop.start(ObjectThread("rayraft-node"))
         self.loops[1].run(lambda replica: replica.raft.campaign())  # as `rayraft.start` does
 
     def restart(self, node: NodeId) -> RaftLoop:
         """End a node, and start it again on its disk."""
         self.loops[node].stop()
         self.loops[node] = self._make(node, create=False)
-        self.loops[node].start()
+        self.loops[node].start(ObjectThread("rayraft-node"))
         return self.loops[node]
 
     def _make(self, node: NodeId, *, create: bool = True) -> RaftLoop:

@@ -32,7 +32,7 @@ from rayraft.machine.code.classes import local_classes, unpack_class
 from rayraft.machine.hashing.content import content_digest
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.pickling.by_value import pickle_with_visitor
-from rayraft.machine.pickling.recursion import save_to_bytes, set_recursion_headroom
+from rayraft.machine.pickling.recursion import save_to_bytes, with_fixed_limit
 from rayraft.machine.pickling.state import RollbackFailed
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.snapshots import StateNotPreserved
@@ -273,10 +273,9 @@ def _apply_command(machine: ObjectMachine, number: int, command: bytes) -> bytes
     APPLY_CONTEXT.time, APPLY_CONTEXT.bootstrap_time, APPLY_CONTEXT.leader_validated_calls = number * 1000, 0, False
     APPLY_CONTEXT.rules, APPLY_CONTEXT.index, APPLY_CONTEXT.draw_count = LATEST_RULES, number, 0
     APPLY_CONTEXT.seed, APPLY_CONTEXT.wall_time = b"", 0
-    set_recursion_headroom()
     try:
         with APPLY_CONTEXT.during_users_entry(machine.services):
-            return machine.apply(pack_calls([command]))
+            return with_fixed_limit(partial(machine.apply, pack_calls([command])))
     except RollbackFailed as error:
         raise ClassNotLoadable(
             f"{describe_command(command)} cannot be rolled back, because the state cannot be unpickled "

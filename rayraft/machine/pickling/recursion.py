@@ -1,4 +1,4 @@
-"""Give every node the same recursion depth, for recursive commands and for deeply nested objects.
+"""Give every node the same recursion limit and depth for its commands, and pickle deeply nested objects.
 
 At Python's default limit, pickling or hashing a linked list fails after about 300 objects. Unpickling has no such
 limit, so any saved state can be restored on every node.
@@ -7,7 +7,6 @@ A *reducer* is a pickler's ``reducer_override``: it says how to pickle an object
 state could not preserve. The *owners* are the object whose state is pickled, and then any aliases of it.
 """
 
-import gc
 import io
 import pickle
 import sys
@@ -31,6 +30,8 @@ from rayraft.util.per_process import per_process_lock
 from rayraft.util.portability import IS_WINDOWS
 
 RECURSION_HEADROOM = 1000  # frames that a command may add to the current stack; Python's default limit
+APPLY_DEPTH = 64  # frames below a user's commands; no path on a node's thread needs as many
+RECURSION_LIMIT = APPLY_DEPTH + RECURSION_HEADROOM
 # Thread stack sizes to try, in bytes. Only used pages take memory. Windows rejects 256 MiB or more.
 STACK_SIZES = (1 << 26,) if IS_WINDOWS else (1 << 30, 1 << 28, 1 << 26)
 MAX_RECURSION_DEPTH = 50_000_000  # calls between Python functions use no C stack, so memory runs out first
@@ -54,10 +55,7 @@ def is_recursion_error(error: BaseException) -> bool:
 
 
 def with_deep_stack[Result](work: Callable[[], Result]) -> Result:
-    """Return ``work()``. If it exceeds the recursion limit, retry it in a thread with a large stack.
-
-    During the retry this thread blocks, and the raised recursion limit applies to all threads.
-    """
+    """Return ``work()``. If it exceeds the recursion limit, retry it without one, which applies to all threads."""
     try:
         return work()
     except Exception as error:
@@ -67,30 +65,40 @@ def with_deep_stack[Result](work: Callable[[], Result]) -> Result:
         limit = sys.getrecursionlimit()
         sys.setrecursionlimit(MAX_RECURSION_DEPTH)
         try:
-            for size in STACK_SIZES:  # largest first; the first one whose thread starts runs the work
-                executor = ThreadPoolExecutor(
-                    max_workers=1, thread_name_prefix="rayraft-deep", initializer=_mark_deep_stack
-                )
-                with executor:
-                    size_before = threading.stack_size(size)  # applies to every new thread, so it is reset at once
-                    try:
-                        future = executor.submit(work)  # starts the thread
-                    except RuntimeError:  # not enough memory for a stack of this size
-                        continue
-                    finally:
-                        threading.stack_size(size_before)
-                    return future.result()
+            return _run_as_deep(work)  # on this thread, to which the objects may be bound
+        except Exception as error:
+            if not is_recursion_error(error):
+                raise
+            return _run_on_large_stack(work, error)
         finally:
             sys.setrecursionlimit(limit)
-    raise RecursionError("not enough memory for a thread stack that can traverse such deeply nested objects")
 
 
-def _mark_deep_stack() -> None:
+def _run_as_deep[Result](work: Callable[[], Result]) -> Result:
     _thread_state.has_deep_stack = True
+    try:
+        return work()
+    finally:
+        _thread_state.has_deep_stack = False
+
+
+def _run_on_large_stack[Result](work: Callable[[], Result], error: Exception) -> Result:
+    """Retry work whose recursion through C has filled the caller's stack. Raise ``error`` if no thread starts."""
+    for size in STACK_SIZES:
+        with ThreadPoolExecutor(1, "rayraft-deep") as executor:
+            size_before = threading.stack_size(size)  # applies to every new thread, so it is reset at once
+            try:
+                future = executor.submit(_run_as_deep, work)  # starts the thread
+            except RuntimeError:  # not enough memory for a stack of this size
+                continue
+            finally:
+                threading.stack_size(size_before)
+            return future.result()
+    raise error
 
 
 def has_deep_stack() -> bool:
-    """Return whether the current thread is the one with the large stack."""
+    """Return whether the current thread is retrying work for `with_deep_stack`."""
     return getattr(_thread_state, "has_deep_stack", False)
 
 
@@ -134,7 +142,7 @@ def _is_picklable(value: Any, owners: Sequence[Any], limit: int) -> bool:
     except MemoryError, _SizeLimitExceeded:  # these say nothing about the value
         raise
     except Exception as error:
-        return is_recursion_error(error)  # a value that is only too deep is pickled by the retry with a large stack
+        return is_recursion_error(error)  # a value that is only too deep is pickled by the retry in `with_deep_stack`
     return True
 
 
@@ -259,7 +267,7 @@ def dump_with_substitutes(obj: Any, substitute: Callable[[Any], Any]) -> bytes:
     """Like `dump_object`, but slower, and with ``substitute(part)`` in place of each part of the state."""
 
     def save(stream: BinaryIO) -> None:
-        # `_new_pickler` reads this. It is set here because a retry runs in another thread.
+        # `_new_pickler` reads this. It is set here because a retry may run in another thread.
         _thread_state.substitute = substitute
         try:
             dump(object_state(obj), stream, (obj,))
@@ -312,18 +320,28 @@ class _SubstitutingPickler(_DeepPickler):
         pickle._Pickler.save(self, self._substitute(obj), save_persistent_id)  # type: ignore[attr-defined]
 
 
-def nesting_depth(value: Any) -> int:
-    """Return the nesting depth of ``value``: the distance to the farthest object reachable from it."""
-    seen = {id(value)}
-    level = [value]  # a breadth-first search: the objects at the current distance
-    depth = 0
-    while level:
-        if any(type(each) is not dict for each in level):  # an object and its __dict__ count as one level
-            depth += 1
-        referents = {id(each): each for each in gc.get_referents(*level) if not isinstance(each, _CODE_TYPES)}
-        level = [each for each in referents.values() if id(each) not in seen]
-        seen.update(referents)
-    return depth
+def with_fixed_limit[Result](work: Callable[[], Result], padding: int | None = None) -> Result:
+    """Return ``work()``, which runs under `RECURSION_LIMIT` with `RECURSION_HEADROOM` frames left.
+
+    The stack is padded to `APPLY_DEPTH` first. Only a caller that is deeper already gets a higher limit.
+    """
+    if padding is None:
+        padding = APPLY_DEPTH - _stack_depth()
+    if padding > 0:
+        return with_fixed_limit(work, padding - 1)
+    set_recursion_headroom()
+    return work()
+
+
+def _stack_depth() -> int:
+    """Return the depth of a function that the caller calls, as Python counts it."""
+    # Python refuses a limit below the current depth, with "... at the recursion depth 12: the limit is too low".
+    try:
+        sys.setrecursionlimit(1)  # always raises, and so changes nothing
+    except RecursionError as error:
+        _, _, message_end = str(error).partition("recursion depth ")
+    depth, _, _ = message_end.partition(":")
+    return int(depth)
 
 
 def set_recursion_headroom() -> None:
@@ -333,17 +351,10 @@ def set_recursion_headroom() -> None:
     RecursionError where another succeeds, and their states would diverge. Recursion purely in C has
     a separate limit that cannot be changed.
     """
-    # Python refuses a limit below the current depth, with "... at the recursion depth 12: the limit is too low".
-    # Only this message counts C calls, which leave no frame.
-    try:
-        sys.setrecursionlimit(1)  # always raises, and so changes nothing
-    except RecursionError as error:
-        _, _, message_end = str(error).partition("recursion depth ")
-        current_depth, _, _ = message_end.partition(":")
-        limit = int(current_depth) + RECURSION_HEADROOM
+    limit = _stack_depth() - 1 + RECURSION_HEADROOM
     if limit == sys.getrecursionlimit():  # setting it visits every thread, and a node has many
         return
-    if has_deep_stack():  # the thread that waits for this one holds the lock
+    if has_deep_stack():  # the lock is held for this thread
         sys.setrecursionlimit(limit)
         return
     with _deep_stack_lock():  # lowering the limit under a deep traversal in another thread can abort the process

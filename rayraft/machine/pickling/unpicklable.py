@@ -12,11 +12,13 @@ from rayraft.machine.code.functions import closure_values, underlying_functions,
 from rayraft.machine.code.layout import attributes_of
 from rayraft.machine.pickling.by_value import pickle_with_visitor
 from rayraft.machine.pickling.locks import reduce_lock, replacement_for, saves_locks
-from rayraft.machine.pickling.recursion import dumping_state, is_recursion_error, nesting_depth
+from rayraft.machine.pickling.recursion import dumping_state
 from rayraft.machine.pickling.state import added_attributes, object_state, state_attributes
 
 _GENERAL_ADVICE = (
-    "Create it inside the method that needs it, or omit it in __getstate__ and recreate it in __setstate__"
+    "Define __getstate__ to save its contents as plain data, and __setstate__ to rebuild it from them. For an "
+    "in-memory SQLite database, save db.serialize(), and pass that to deserialize() of a new connection. Whatever "
+    "__getstate__ does not save is lost in a restart"
 )
 _SCALAR_TYPE_IDS = frozenset(map(id, (bool, bytes, float, int, str, type(None))))
 _MAX_DEPTH = 20
@@ -71,11 +73,6 @@ def explain_pickle_error(obj: Any, error: Exception) -> str:
         what = f"the attribute {attribute[0]!r}" if attribute else "the state"
     except Exception:  # `__getstate__` raised, and `error` explains why
         what, cause, advice = "the state", "", ""
-    if is_recursion_error(error):
-        return (
-            f"{what} of {type(obj).__name__} has objects nested {nesting_depth(obj):,} deep, which exceeds this node's "
-            f"stack, so no snapshot can be saved ({error}). Store the objects in a dict by ID, and link them by ID"
-        )
     return (
         f"{what} of {type(obj).__name__} cannot be pickled ({cause or error}), so no snapshot can be saved. "
         f"{advice or _GENERAL_ADVICE}"

@@ -41,7 +41,7 @@ from rayraft.storage.seeding import finish_seeding, seed_chunk, seed_disk
 
 
 class Bootstrap:
-    """Runs the steps on one node. A step that returns a report does not raise: it fails the node."""
+    """Runs the steps on the node's thread. A step that returns a report does not raise: it fails the node."""
 
     def __init__(self, node: NodeLifecycle) -> None:
         self._node, self._disk = node, node.disk
@@ -55,8 +55,13 @@ class Bootstrap:
         Unless the node joins or is ``awaiting`` a restore, also construct the object and report its digest.
         """
         constructs = bool(voters) and not awaiting
-        machine = self._format(cluster_id, voters, witnesses, awaiting=awaiting, constructs=constructs)
-        return replace(node_report(self._node), initial=machine.digest() if machine and constructs else b"")
+
+        def step() -> bytes:
+            machine = self._format(cluster_id, voters, witnesses, awaiting=awaiting, constructs=constructs)
+            return machine.digest() if machine and constructs else b""
+
+        digest = self._node.thread.run(step)
+        return replace(node_report(self._node), initial=digest)
 
     def _format(
         self,
@@ -107,11 +112,14 @@ class Bootstrap:
             return self.seal()
 
     def _if_formatted(self, step: Callable[[], None]) -> NodeReport:
-        if self._node.state is NodeState.FORMATTED:
-            try:
-                step()
-            except Exception as error:
-                self._node.fail(error)
+        def attempt() -> None:
+            if self._node.state is NodeState.FORMATTED:
+                try:
+                    step()
+                except Exception as error:
+                    self._node.fail(error)
+
+        self._node.thread.run(attempt)
         return node_report(self._node)
 
     # --- from the first voter's constructor ---------------------------------------------------------------------------
@@ -128,7 +136,8 @@ class Bootstrap:
         All voters support ``rules``.
         """
         constructs = self._disk.spec.node_id == voters[0]
-        machine = self._format(cluster_id, voters, witnesses, awaiting=False, constructs=constructs)
+        step = partial(self._format, cluster_id, voters, witnesses, awaiting=False, constructs=constructs)
+        machine = self._node.thread.run(step)
 
         def prepare(directory: Path, identity: Identity) -> None:
             assert machine is not None
@@ -158,7 +167,7 @@ class Bootstrap:
         OPENING_PROGRAM.pickled = given
         if self._machine is not None:
             if self._machine.instance.loaded_class.names.is_from_other_python:  # it may need the caller's code
-                self._machine = make_blank_machine(self._disk.spec.machine)
+                self._machine = self._node.thread.run(partial(make_blank_machine, self._disk.spec.machine))
             self._machine.snapshots.given_class = lambda: given
 
     def planted(self, meta: SnapshotMeta, seed: ArchiveSeed | Entry | None = None) -> NodeReport:

@@ -21,6 +21,8 @@ from rayraft.errors import (
     StorageError,
 )
 from rayraft.machine.api.decorators import command_flags, marked_methods
+from rayraft.machine.object_thread import ObjectThread
+from rayraft.machine.pickling.recursion import RECURSION_LIMIT
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.ray.machines.disk_survey import create_symlink
 from rayraft.ray.process.archiver import Archiver
@@ -93,9 +95,12 @@ class NodeLifecycle:
         lower_oom_score()
         if spec.niceness is not None:
             set_niceness(spec.niceness)
-        self._open()
+        sys.setrecursionlimit(RECURSION_LIMIT)
+        self.thread = ObjectThread("rayraft-node")  # builds or loads the object, and then runs the loop
+        self.thread.run(self._open)
         # Loading a class swaps modules, so `report` must not do it while another thread imports them.
-        self.initial_methods = _declared_methods(self.disk.spec.machine) if self.machine is None else {}
+        find_methods = partial(_declared_methods, self.disk.spec.machine)
+        self.initial_methods = self.thread.run(find_methods) if self.machine is None else {}
         if self._may_recover():
             threading.Thread(target=self._open_again, name="rayraft-open", daemon=True).start()
 
@@ -184,7 +189,7 @@ class NodeLifecycle:
         if read_provenance(spec.directory).launch != spec.launch:
             loop.archiving.launch = spec.launch
         loop.archiving.wake_writer = Archiver(loop, spec).wake
-        loop.start()
+        loop.start(self.thread)
         self.disk_monitor = DiskMonitor(spec.directory, loop, self.backups)
         self.disk_monitor.start()
         Metrics(spec, loop, self._runtime).start()
@@ -250,6 +255,8 @@ class NodeLifecycle:
         if not isinstance(error, RayraftError):
             error = StorageError("".join(traceback.format_exception(error)))
         self.error, self.state = error, NodeState.FAILED
+        if not self._may_recover():
+            self.thread.finish()
         self._runtime.report_vitals(None)
         if self._event_log is not None and not isinstance(error, LostDisk):
             self._event_log.record(f"failed: {error}")
@@ -281,7 +288,7 @@ class NodeLifecycle:
                 with self.transition_lock, contextlib.suppress(DiskFailed):
                     if self._may_recover():  # it may have been stopped or removed meanwhile
                         self.disk.make_room()
-                        self._open()
+                        self.thread.run(self._open)
                         backoff.attempts += 1
 
     # --- shutdown -----------------------------------------------------------------------------------------------------
@@ -292,6 +299,7 @@ class NodeLifecycle:
         with self.transition_lock:
             if self.state is NodeState.BLANK:
                 self.state = NodeState.STOPPED
+                self.thread.finish()
             if self.disk.identity is None or self.state is NodeState.REMOVED:
                 return
             if cluster_id in (None, self.disk.identity.cluster_id):
@@ -307,11 +315,13 @@ class NodeLifecycle:
                 record_clean_exit(self.disk.spec.directory)
             self._release_lease()
             self.state = NodeState.STOPPED
+            self.thread.finish()
 
     def _on_removed(self) -> None:
         self.disk.record_removal()
         self._release_lease()
         self.state, self.loop = NodeState.REMOVED, None
+        self.thread.finish()
         self._runtime.report_vitals(None)
         spec = self.disk.spec
         self.error = NodeRemoved(

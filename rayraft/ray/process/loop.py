@@ -31,6 +31,7 @@ from rayraft.machine.ambient.submissions import refuse_ray_work
 from rayraft.machine.calls import encode_node_error
 from rayraft.machine.checks.determinism import Evidence
 from rayraft.machine.checks.packages import InstalledPackages, installed_environment
+from rayraft.machine.object_thread import ObjectThread
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.user_code import UserCall
 from rayraft.machine.wire.requests import Status, reply
@@ -109,7 +110,8 @@ class RaftLoop:
     """Owns the replica, its disk and all connections, so a command never moves between threads.
 
     1. Only the node thread touches the replica, the transport and the hub. Other threads `post` work to it.
-       While a slow query occupies it, the standby thread takes its place (`rayraft.replica.queries.standby_thread`).
+       While a slow query or a save occupies it, a standby thread takes its place
+       (`rayraft.replica.queries.standby_thread`).
     2. Each iteration handles all pending input with one write and one sync. A slow sync runs on another thread,
        and the next write waits for it (`rayraft.replica.log_sync`).
     3. Posted work is either run or rejected, exactly once.
@@ -219,6 +221,7 @@ class RaftLoop:
         if not spec.links:
             self._replica.command_collector.time_scale = RAY_CALL_TIME_SCALE
         self._replica.query_runner.run_event_loop = self._main  # for the standby thread (invariant 1)
+        self._replica.apply_pause.run_event_loop = self._main
 
         # The parts that observe the replica.
         self._failure_detector = FailureDetector(
@@ -239,7 +242,7 @@ class RaftLoop:
         self._leader_loss_reason = ""  # why the last leader was lost, if known
         self._stored_commit = self._replica.raft.log.commit  # recovery ends when this index is applied
         self._slow_command_watch = SlowCommandWatch(self._replica.applier.running_index, time.monotonic)
-        self._thread = threading.Thread(target=self._main, name="rayraft-node", daemon=True)
+        self._thread: ObjectThread | None = None
 
     def _is_snapshot_awaited(self) -> bool:
         return self._replica.planned_snapshots.is_awaited
@@ -282,8 +285,10 @@ class RaftLoop:
         self._hub.accept_at(listener, offer.key, local_link_party(spec.node_id), ray_credentials())
         return offer
 
-    def start(self) -> None:
-        self._thread.start()
+    def start(self, thread: ObjectThread) -> None:
+        """Run the loop on ``thread``, which has loaded the object."""
+        self._thread = thread
+        thread.finish(self._main)
         if is_freezing():
             threading.Thread(target=self._tick_cycle_collector, name="rayraft-cycles", daemon=True).start()
 
@@ -384,7 +389,7 @@ class RaftLoop:
 
     def status(self, methods: Collection[str]) -> ReplicaStatus:
         """Like `run` for the replica's status, but raise `slow_command_error` if a command keeps the thread busy."""
-        thread_id = self._thread.ident or 0  # a thread has no ID until it starts
+        thread_id = 0 if self._thread is None else self._thread.ident
         wait = partial(self._slow_command_watch.wait, thread=thread_id, methods=methods)
         status: ReplicaStatus = self.run(Replica.status, wait)
         return status
@@ -456,7 +461,7 @@ class RaftLoop:
     def _main(self, query: UserCall | None = None) -> None:
         """Run the event loop until the node stops, or on the standby thread until ``query`` has ended.
 
-        ``query`` is the slow query that occupies the node thread, or None on the node thread itself.
+        ``query`` is the slow query or other reader that occupies the node thread, or None on the node thread itself.
         """
         try:
             request_short_time_slices()
@@ -469,6 +474,7 @@ class RaftLoop:
             guard = self.guard
             commands = replica.command_collector
             reads = replica.read_collector
+            waiting_readers = replica.apply_pause.waiting_readers
             while not self._stopping:
                 if query is not None and query.has_ended():
                     return
@@ -508,6 +514,11 @@ class RaftLoop:
                 if transport.reply_slots:  # peers' remote calls that still wait for their reply
                     transport.close_reply_slots()
                 self._after_turn()
+
+                # 4. Do the work for which the node has paused.
+                if waiting_readers and query is None:
+                    replica.apply_pause.run_next_reader()
+                    hub.wake()
         except BaseException as error:  # user code may raise anything, leaving the iteration half done
             self._fail_and_exit(_as_exception(error))
         self._hub.close()

@@ -41,7 +41,7 @@ from rayraft.ray.process.runtime import RayRuntime, Runtime
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.ray.wire import join
 from rayraft.replica import Replica
-from rayraft.replica.memory.forked import POLL_SECONDS, ChildFailed, OutOfHeadroom
+from rayraft.replica.memory.forked import POLL_SECONDS, ChildFailed, ForkUnsuitable
 from rayraft.replica.memory.headroom import estimate_pickle_memo_bytes, format_megabytes, headroom, state_bytes
 from rayraft.replica.memory.state_reader import StateReader
 from rayraft.storage.backup import BackupHeader
@@ -306,7 +306,7 @@ class NodeService:
         """
         reader = StateReader(DIGEST_TIMEOUT_SECONDS)
         try:
-            with contextlib.suppress(OutOfHeadroom):
+            with contextlib.suppress(ForkUnsuitable):
                 return self._digest(reader)
             return self._digest(reader)  # this time without a fork
         except ChildFailed as error:

@@ -3,11 +3,12 @@
 1. A child exits with its node, even if it is blocked on a lock that was held during the fork.
 2. It keeps none of the node's open files. Otherwise the node's connections would outlive the node, and Ray and the
    other nodes would mistake it for a slow one.
-3. A background child runs at low priority, and only one runs per machine at a time.
+3. A background child runs at low priority, and only one runs per machine at a time, unless that one hangs.
 4. Its result or failure is reported through its pipe, never through its exit status. If SIGCHLD is ignored, as Ray may
    leave it, the kernel reaps the child and its PID may already belong to another process.
 5. It aborts before its pages exhaust memory, and is the OOM killer's first choice if that comes too late.
-6. It is never forked while another thread is in the middle of user code (`rayraft.machine.user_code`).
+6. It is never forked while another thread is in the middle of user code (`rayraft.machine.user_code`), or if a library
+   would not survive that (`survives_fork`).
 """
 
 import contextlib
@@ -18,6 +19,7 @@ import itertools
 import os
 import select
 import signal
+import sys
 import tempfile
 import threading
 import time
@@ -29,10 +31,13 @@ from typing import Final
 from rayraft.machine.user_code import is_user_code_running
 from rayraft.replica.memory.headroom import headroom
 from rayraft.util import linux
+from rayraft.util.procfs import sleep_mark
 
 # Added to the parent's niceness; under contention the child gets a third of its share, enough to finish in time.
 CHILD_NICE_INCREMENT = 5
-MAX_LOCK_WAIT_SECONDS = 60.0  # seconds to wait for other children on the machine, so a hung one cannot block the rest
+MAX_LOCK_WAIT_SECONDS = 60.0  # for other children on the machine, in case one of them is busy forever
+STALL_SECONDS = 2.0  # a thread that sleeps for this long without waking up counts as hung
+FORK_UNSAFE_MODULES = ("cupy", "duckdb", "jax", "polars", "tensorflow")  # a child lacks their threads or their GPU
 POLL_SECONDS = 0.02  # seconds
 MAX_PAGE_COPY_RATE = 4 << 30  # the assumed maximum rate, in bytes per second, at which headroom shrinks
 MAX_RESULT_BYTES: Final = 4095  # bytes; together with `_RESULT_PREFIX`, this fits in a pipe without blocking
@@ -52,8 +57,12 @@ class ChildFailed(Exception):
     """A forked child exited without a result."""
 
 
-class OutOfHeadroom(ChildFailed):
-    """A forked child aborted because memory ran low. The work may still succeed in the parent process."""
+class ForkUnsuitable(ChildFailed):
+    """The work may still succeed in the parent process."""
+
+
+class OutOfHeadroom(ForkUnsuitable):
+    """A forked child aborted because memory ran low."""
 
 
 class ForkedChild:
@@ -62,6 +71,8 @@ class ForkedChild:
     def __init__(self, pid: int, pipe: int) -> None:
         self.pid = pid
         self.pipe = pipe  # the read end of the result pipe
+        self._sleep_mark = ""
+        self._marked_at = time.monotonic()
         self._reaped = False  # once `waitpid` has reaped the child, its PID may be reused
         self._pidfd: int | None = None  # a pidfd, which unlike the PID is never reused
         with contextlib.suppress(OSError):  # not available on every system
@@ -85,12 +96,24 @@ class ForkedChild:
             )
         return output[1:]
 
+    def raise_if_deadlocked(self) -> None:
+        """Raise ForkUnsuitable if the child has waited for a lock ever since the check before."""
+        if time.monotonic() < self._marked_at + STALL_SECONDS:
+            return
+        before = self._sleep_mark
+        self._sleep_mark = sleep_mark(self.pid)
+        self._marked_at = time.monotonic()
+        if "futex" in before and before == self._sleep_mark:
+            raise ForkUnsuitable("its forked process waited for a thread that only the node's process has")
+
     def wait(self, seconds: float) -> bytes:
         """Wait for the result and stop the child. Raise ChildFailed on failure or after ``seconds``."""
         poller = select.poll()
         poller.register(self.pipe, select.POLLIN)
+        deadline = time.monotonic() + seconds
         try:
-            poller.poll(seconds * 1000)
+            while time.monotonic() < deadline and not poller.poll(POLL_SECONDS * 1000):
+                self.raise_if_deadlocked()
             result = self.result()
         finally:
             self.kill()
@@ -134,13 +157,26 @@ class ForkedChild:
         return os.waitid(os.P_PID, self.pid, options) is not None
 
 
+def survives_fork() -> bool:
+    """Return whether a child could use the libraries that this process has loaded. This decides for every fork."""
+    if any(name in sys.modules for name in FORK_UNSAFE_MODULES):
+        return False
+    cuda = sys.modules.get("torch.cuda")
+    mps = sys.modules.get("torch.backends.mps")  # Apple's GPU, which does not tell whether it is in use
+    with contextlib.suppress(AttributeError):  # another thread is still importing them
+        return not ((cuda is not None and cuda.is_initialized()) or (mps is not None and mps.is_built()))
+    return False
+
+
 def fork(work: Callable[[], bytes], *, keep: int | None = None, background: bool = True) -> ForkedChild:
     """Fork a child that calls ``work``, which must return at most `MAX_RESULT_BYTES` bytes.
 
     The child sees the state as of this call, however late it starts (`MAX_LOCK_WAIT_SECONDS`), but has none of the open
     files except the descriptor ``keep``. It exits without cleanup, and is killed when the calling thread ends. Turn off
-    ``background`` if a caller is waiting for the result. Raise OSError if the fork fails.
+    ``background`` if a caller is waiting for the result. Raise OSError if the fork fails or is unsafe.
     """
+    if not survives_fork():
+        raise OSError("the process has loaded a library that does not survive a fork")
     _raise_if_user_code_is_running()
     node = os.getpid()
     pipe, pipe_end = os.pipe()
@@ -165,6 +201,7 @@ def fork(work: Callable[[], bytes], *, keep: int | None = None, background: bool
             _exit_with_parent(node)
             _close_descriptors_except({pipe_end} if keep is None else {pipe_end, keep})
             gc.disable()  # a collection writes to every object it visits, which copies shared pages
+            _stop_using_openmp_pools()
             os.nice(CHILD_NICE_INCREMENT if background else 0)
             _abort_child_on_low_memory(lambda: answer(_OUT_OF_MEMORY_PREFIX))
             with machine_wide_lock(lambda: _raise_if_parent_exited(node)) if background else contextlib.nullcontext():
@@ -181,6 +218,14 @@ def fork(work: Callable[[], bytes], *, keep: int | None = None, background: bool
 def _raise_if_user_code_is_running() -> None:
     if is_user_code_running():
         raise OSError("the process cannot fork while another thread is running the class's code")
+
+
+def _stop_using_openmp_pools() -> None:
+    """Keep these libraries from waiting for the OpenMP threads that the fork has left behind."""
+    if "torch" in sys.modules:
+        sys.modules["torch"].set_num_threads(1)
+    if "faiss" in sys.modules:
+        sys.modules["faiss"].omp_set_num_threads(1)
 
 
 def _exit_with_parent(node: int) -> None:
@@ -230,7 +275,7 @@ def machine_wide_lock(check: Callable[[], None]) -> Iterator[None]:
     ``check`` is called while waiting, and may raise.
     """
     with contextlib.ExitStack() as held:
-        with contextlib.suppress(OSError):  # correctness does not depend on this lock
+        with contextlib.suppress(OSError, RuntimeError):  # correctness does not depend on this lock
             lock = os.open(tempfile.gettempdir(), os.O_RDONLY)  # a path that every child shares
             held.callback(os.close, lock)
             deadline = time.monotonic() + MAX_LOCK_WAIT_SECONDS
@@ -240,4 +285,19 @@ def machine_wide_lock(check: Callable[[], None]) -> Iterator[None]:
                     break
                 time.sleep(POLL_SECONDS)
                 check()
+            done = threading.Event()
+            args = lock, threading.get_native_id(), done
+            watcher = threading.Thread(target=_unlock_if_hung, args=args, name="rayraft-unlock", daemon=True)
+            watcher.start()
+            held.callback(watcher.join)
+            held.callback(done.set)
         yield
+
+
+def _unlock_if_hung(lock: int, holder: int, done: threading.Event) -> None:
+    before = ""
+    while not done.wait(STALL_SECONDS):
+        mark = sleep_mark(holder)
+        if mark and mark == before:
+            fcntl.flock(lock, fcntl.LOCK_UN)
+        before = mark

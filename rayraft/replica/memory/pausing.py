@@ -1,21 +1,23 @@
-"""Reading the whole state without a fork: a thread reads it while the node pauses applying entries.
+"""Reading the whole state without a fork: the node thread reads it, and applies no entries meanwhile.
 
-This needs no second copy of the state. The node still sends heartbeats, votes and stores entries, so a leader keeps its
-term and a follower still counts toward the quorum.
+This needs no second copy of the state. A standby thread still sends heartbeats, votes and stores entries, so a leader
+keeps its term and a follower still counts toward the quorum.
 """
 
 import os
 import threading
+from collections import deque
 from collections.abc import Callable
-from functools import partial
 
 from rayraft.errors import QueryAborted
 from rayraft.machine.user_code import UserCall
 from rayraft.raft.quorum import UNBOUNDED_INDEX
 from rayraft.raft.raft import Raft
 from rayraft.replica.memory.forked import ChildFailed
+from rayraft.replica.queries.standby_thread import Standby, TakeOver, on_node_thread
 
 MAX_QUERY_PAUSE_SECONDS = 10.0  # how long a query may run in the node's own process, after which the process exits
+TAKEOVER_SECONDS = 0.01  # a shorter read needs no standby thread
 
 
 def endless_query_error() -> QueryAborted:
@@ -26,22 +28,22 @@ def endless_query_error() -> QueryAborted:
 
 
 class StateReaderThread:
-    """A thread with the interface of a `ForkedChild`."""
+    """Work in this process, with the interface of a `ForkedChild`. It runs once, on a new thread or the node's."""
 
-    def __init__(self, work: Callable[[], bytes]) -> None:
+    def __init__(self, work: Callable[[], bytes], pause: Pause = lambda _: None) -> None:
+        """``pause`` may reserve the work for the node thread."""
         self.pid = os.getpid()
+        self.is_reserved = False
+        self._work: Callable[[], bytes] | None = work
+        self._running = threading.Lock()
         self._outcome: bytes | str | None = None  # the result, or an error message
-        self._thread = threading.Thread(target=self._run, args=(work,), name="rayraft-reader", daemon=True)
-        try:
-            self._thread.start()
-        except RuntimeError as error:
-            self._outcome = f"no thread could be started: {error}"
-
-    def _run(self, work: Callable[[], bytes]) -> None:
-        try:
-            self._outcome = work()
-        except BaseException as error:  # a user's __getstate__ may raise anything
-            self._outcome = f"{type(error).__name__}: {error}"
+        pause(self)
+        if not self.is_reserved:
+            try:
+                threading.Thread(target=self.join, name="rayraft-reader", daemon=True).start()
+            except RuntimeError as error:
+                self._work = None
+                self._outcome = f"no thread could be started: {error}"
 
     def has_ended(self) -> bool:
         return self._outcome is not None
@@ -53,8 +55,15 @@ class StateReaderThread:
         return outcome
 
     def join(self) -> None:
-        if not self.has_ended():
-            self._thread.join()
+        """Wait for the work, or do it now if no thread has begun it."""
+        with self._running:
+            work, self._work = self._work, None
+            if work is None:
+                return
+            try:
+                self._outcome = work()
+            except BaseException as error:  # a user's __getstate__ may raise anything
+                self._outcome = f"{type(error).__name__}: {error}"
 
 
 class Unfinished:
@@ -80,6 +89,7 @@ class ApplyPause:
     1. No entry is applied and no query runs, because even a query may fill a cache or a defaultdict.
     2. Any code that replaces the state calls `wait` first.
     3. The pause lasts at least as long as ``query`` is set, even if the query has just ended.
+    4. Readers of the object run on the node thread, and the pause lasts until that thread is back in the event loop.
     """
 
     def __init__(self, raft: Raft) -> None:
@@ -89,9 +99,26 @@ class ApplyPause:
         self.is_query_limited = True  # whether `MAX_QUERY_PAUSE_SECONDS` applies to it
         self.last_applicable_index = UNBOUNDED_INDEX  # the last index that may be applied
         self.pause_count = 0  # number of pauses so far for snapshots, digests and backups
+        self.run_event_loop: TakeOver | None = None  # without one, each reader gets a thread
+        self.waiting_readers: deque[StateReaderThread] = deque()
+        self.is_node_thread_reading = False
+        self._standby = Standby(TAKEOVER_SECONDS)
 
     def at(self, index: int, *, is_query: bool = False) -> Pause:
-        return partial(self.pause_for_reader, index=index, is_query=is_query)
+        def pause(reader: StateReaderThread) -> None:
+            self.pause_for_reader(reader, index, is_query=is_query)
+            if self.run_event_loop is not None:
+                reader.is_reserved = True
+                self.waiting_readers.append(reader)
+
+        return pause
+
+    def run_next_reader(self) -> None:
+        """Call this on the node thread, between turns."""
+        assert self.run_event_loop is not None
+        self.is_node_thread_reading = True
+        self._standby.run(self.run_event_loop, self.waiting_readers.popleft().join)
+        self.is_node_thread_reading = False
 
     def pause_for_reader(self, reader: Reader, index: int, *, is_query: bool = False) -> None:
         """Hold the state at entry ``index`` until ``reader`` has finished."""
@@ -101,7 +128,7 @@ class ApplyPause:
 
     def resume_if_readers_done(self, apply_limit: int) -> bool:
         """Resume applying entries, up to ``apply_limit``, if all readers have finished. Return whether they have."""
-        if self.query is not None:
+        if self.query is not None or self.is_node_thread_reading:
             return False
         self.readers = [reader for reader in self.readers if not reader.has_ended()]
         if self.readers:
@@ -119,4 +146,4 @@ class ApplyPause:
             if not self.query.has_ended():
                 raise endless_query_error()
         for reader in self.readers:
-            reader.join()
+            on_node_thread(reader.join)

@@ -3,9 +3,17 @@
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from math import inf
 
 from rayraft.machine.user_code import is_user_code_running
-from rayraft.replica.memory.forked import MAX_LOCK_WAIT_SECONDS, ChildFailed, ForkedChild, OutOfHeadroom, fork
+from rayraft.replica.memory.forked import (
+    MAX_LOCK_WAIT_SECONDS,
+    ChildFailed,
+    ForkedChild,
+    ForkUnsuitable,
+    fork,
+    survives_fork,
+)
 from rayraft.replica.memory.headroom import has_memory_to_fork, headroom, state_bytes
 from rayraft.replica.memory.pausing import Pause, StateReaderThread
 
@@ -23,9 +31,9 @@ class WorkHung(ChildFailed):
 class StateReader:
     """Runs one piece of work at a time, on the state as it was at the start. New work cancels the current one.
 
-    1. The work runs in a forked child. If memory is short, user code is running or the fork fails, it runs in a thread
+    1. The work runs in a forked child. If that is unsafe, memory is short or the fork fails, it runs in this process
        while the node pauses (`rayraft.replica.memory.pausing`).
-    2. After a child has run out of memory, the next work does not fork.
+    2. After a child has run out of memory or deadlocked, the next work does not fork.
     3. Work that hangs fails. A child is killed. A thread cannot be, so the pause lasts until it returns.
     4. Urgent work does not wait for the other children on the machine, unless memory is tight.
     """
@@ -50,7 +58,10 @@ class StateReader:
 
     def would_pause(self) -> bool:
         """Return whether work that started now would probably pause the node."""
-        return self.skips_next_fork or self._last_fork_failed or not has_memory_to_fork(self._extra_bytes())
+        return self._last_fork_failed or not self._may_fork()
+
+    def _may_fork(self) -> bool:
+        return not self.skips_next_fork and survives_fork() and has_memory_to_fork(self._extra_bytes())
 
     def has_headroom(self, copies: int, extra: int) -> bool:
         """Return whether ``copies`` more copies of the state, plus ``extra`` bytes, fit in memory."""
@@ -69,7 +80,7 @@ class StateReader:
     def try_fork(self, work: Work, *, keep: int | None = None, background: bool = True) -> bool:
         """Start ``work`` in a child, and return whether that was possible. See `fork` for the options."""
         self.cancel()
-        if self.skips_next_fork or is_user_code_running() or not has_memory_to_fork(self._extra_bytes()):
+        if is_user_code_running() or not self._may_fork():
             return False
         with suppress(OSError):
             child = fork(work, keep=keep, background=background)
@@ -78,12 +89,11 @@ class StateReader:
         return self.busy
 
     def start_thread(self, work: Work, pause: Pause) -> None:
-        """Start ``work`` in a thread, and pause the node so that the state does not change meanwhile."""
+        """Start ``work`` in this process, and pause the node so that the state does not change meanwhile."""
         self.cancel()
-        self._last_thread = StateReaderThread(work)
+        self._last_thread = StateReaderThread(work, pause)
         self.skips_next_fork = False  # this work is the one that does not fork (invariant 2)
         self._watch(self._last_thread)
-        pause(self._last_thread)
 
     def _watch(self, worker: ForkedChild | StateReaderThread) -> None:
         self.busy = True
@@ -101,10 +111,12 @@ class StateReader:
         try:
             result = self.worker.result()
             if result is None:
+                if isinstance(self.worker, ForkedChild) and self._time_limit < inf:  # a query may wait for anything
+                    self.worker.raise_if_deadlocked()
                 self._raise_if_hung(progress)
                 return None
         except ChildFailed as error:
-            self.skips_next_fork = isinstance(error, OutOfHeadroom)
+            self.skips_next_fork = isinstance(error, ForkUnsuitable)
             self.cancel()
             raise
         self.cancel()  # the work is done, so this only releases its worker

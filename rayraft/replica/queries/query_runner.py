@@ -45,7 +45,7 @@ from rayraft.raft.raft import Raft
 from rayraft.replica.admission import ReplyCallback
 from rayraft.replica.clock import TurnClock
 from rayraft.replica.faults.health import StateHealth
-from rayraft.replica.memory.forked import ChildFailed
+from rayraft.replica.memory.forked import ChildFailed, survives_fork
 from rayraft.replica.memory.headroom import has_memory_to_fork, headroom
 from rayraft.replica.memory.heap import DelayedTrim
 from rayraft.replica.memory.pausing import MAX_QUERY_PAUSE_SECONDS, ApplyPause, endless_query_error
@@ -62,7 +62,6 @@ MAX_FOLLOWER_STALL_SECONDS = 60.0  # replaces `MAX_QUERY_PAUSE_SECONDS` on a fol
 TRUST_FAST_METHOD_SECONDS = 10.0  # how long a method that was fast in a forked child is not suspected again
 POLL_SECONDS = 0.005
 CHUNK_SECONDS = 0.1  # a chunk grows only if it would cross the network in this time
-FORK_UNSAFE_MODULES = ("polars", "torch", "duckdb", "jax", "tensorflow")  # their thread pools hang after a fork
 _OK_REPLY = reply(Status.OK)
 _LENGTH_PREFIX = struct.Struct(">I")
 
@@ -268,13 +267,8 @@ class QueryRunner:
     def _has_free_background_slot(self) -> bool:
         return sum(job.reply_spool is not None for job in self.deferred_queries.values()) < MAX_ACTIVE_DEFERRED_QUERIES
 
-    def _can_fork(self, job: DeferredQuery, *, runs_queries: bool) -> bool:
-        is_safe = (
-            not runs_queries
-            or not self._machine.queries.has_user_class
-            or sys.modules.keys().isdisjoint(FORK_UNSAFE_MODULES)
-        )
-        is_allowed = self._may_fork and is_safe and self._machine.is_in_memory
+    def _can_fork(self, job: DeferredQuery) -> bool:
+        is_allowed = self._may_fork and survives_fork() and self._machine.is_in_memory
         return is_allowed and not job.fork_failed and has_memory_to_fork()
 
     def _start_in_background(
@@ -288,7 +282,7 @@ class QueryRunner:
             job.query, job.reply_spool = question, MemorySpool(partial(write, None))
             job.segment = msgspec.msgpack.decode(job.reply_spool.report, type=SegmentReport)
             return
-        if self._can_fork(job, runs_queries=results is None):
+        if self._can_fork(job):
             if is_user_code_running():
                 return
             job.reply_spool = Spool()
@@ -393,7 +387,7 @@ class QueryRunner:
         seconds = now - running.started_at
         if seconds < MAX_QUERY_PAUSE_SECONDS or not self._apply_pause.is_query_limited:
             return
-        if job.reply is None and self._can_fork(job, runs_queries=True):  # the client's retry will run in a child
+        if job.reply is None and self._can_fork(job):  # the client's retry will run in a child
             if not self._raft.is_leader and seconds < MAX_FOLLOWER_STALL_SECONDS:
                 return
         elif job.reply is None:  # a retry would only end another node's process

@@ -8,14 +8,29 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
+from concurrent.futures import Future
+from functools import partial
 from queue import SimpleQueue
 from typing import Any, TypeVar
 
+from rayraft.machine.object_thread import Jobs, serve, settle
 from rayraft.machine.user_code import UserCall
 
 Value = TypeVar("Value")
 TakeOver = Callable[[UserCall], None]  # runs the event loop until the call has ended
 CHECKS_PER_TIME_LIMIT = 4
+_takeover = threading.local()  # on a standby thread, ``jobs`` leads to the node thread
+
+
+def on_node_thread(work: Callable[[], object]) -> None:
+    """Run ``work`` for the event loop. A standby thread hands it to the node thread, which first ends its call."""
+    jobs: Jobs | None = getattr(_takeover, "jobs", None)
+    if jobs is None:
+        work()
+        return
+    outcome: Future[object] = Future()
+    jobs.put(partial(settle, outcome, work))
+    outcome.result()
 
 
 class Standby:
@@ -29,9 +44,8 @@ class Standby:
 
     def __init__(self, time_limit: float) -> None:
         self.time_limit = time_limit
-        self._lock = threading.Lock()  # held by the standby thread while it checks or takes over
         self._watched: tuple[TakeOver, float] | None = None  # the running call's callback and deadline
-        self._overdue: UserCall | None = None
+        self._overdue: tuple[UserCall, Jobs] | None = None
         self._is_awake = False
         self._wakeups: SimpleQueue[float | None] | None = None
 
@@ -57,9 +71,9 @@ class Standby:
     def end(self) -> None:
         self._watched = None
         if (overdue := self._overdue) is not None:
-            overdue.finish()
-            with self._lock:
-                pass
+            call, jobs = overdue
+            call.finish()
+            serve(jobs)  # until the takeover has ended
 
     def _wake(self) -> None:
         if self._wakeups is None:
@@ -82,12 +96,17 @@ class Standby:
         self._is_awake = True
         take_over, deadline = watched
         if time.monotonic() >= deadline:
-            with self._lock:
-                self._overdue = call = UserCall()
+            call = UserCall()
+            jobs: Jobs = SimpleQueue()
+            _takeover.jobs = jobs
+            self._overdue = call, jobs
+            try:
                 if self._watched is watched:
                     take_over(call)
+            finally:
                 call.finish()
                 self._overdue = None
+                jobs.put(None)
         return True
 
 

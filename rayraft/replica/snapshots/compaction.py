@@ -2,7 +2,7 @@
 
 import logging
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import BinaryIO
 
 import rayraft.replica.snapshots.compaction_policy as policy
@@ -18,6 +18,7 @@ from rayraft.replica.faults.divergence_check import DivergenceCheck
 from rayraft.replica.faults.health import StateHealth
 from rayraft.replica.memory.heap import collect_all
 from rayraft.replica.memory.pausing import ApplyPause, Unfinished
+from rayraft.replica.queries.standby_thread import on_node_thread
 from rayraft.replica.snapshots.set_order import SetSearch
 from rayraft.replica.snapshots.snapshotter import RetryWithoutFork, SnapshotNotSaved, Snapshotter
 from rayraft.replica.snapshots.transfer import SnapshotSender
@@ -147,7 +148,7 @@ class Compaction:
     def load(self, snapshot: SnapshotMeta) -> None:
         """Restore the state from the recorded ``snapshot``, and delete all other snapshots."""
         if snapshot.index:  # 0 means that there is no snapshot yet
-            self._applier.restore(self._prepare_to_load(snapshot), snapshot.index)
+            self._load_with(lambda state: self._applier.restore(state, snapshot.index), snapshot)
         self._snapshots.discard_except(snapshot)
 
     def reload(self) -> None:
@@ -156,14 +157,14 @@ class Compaction:
         self.drop_pending_snapshot()
         snapshot = self._store.snapshot()
         if snapshot.index:
-            self._machine.restore(self._prepare_to_load(snapshot))
+            self._load_with(self._machine.restore, snapshot)
             return
         if self._disk is not None:
             self._disk.clear()
         self._machine.start_over()
 
-    def _prepare_to_load(self, snapshot: SnapshotMeta) -> BinaryIO:
-        """Switch the disk to ``snapshot``, and return the rest of its state."""
+    def _load_with(self, restore: Callable[[BinaryIO], object], snapshot: SnapshotMeta) -> None:
+        """Switch the disk to ``snapshot``, and pass the rest of its state to ``restore``."""
         state = self._snapshots.load(snapshot)
         self._apply_pause.wait()  # for any thread that still reads the old state
         if self._snapshots.size(snapshot) >= LARGE_SNAPSHOT_BYTES:  # do not hold both states in memory
@@ -172,7 +173,7 @@ class Compaction:
         if self._disk is not None:
             self._snapshotter.close()  # a snapshot of the old state must not be committed after the others are deleted
             self._disk.load(snapshot)
-        return state
+        on_node_thread(lambda: restore(state))
 
     def restore_from_peer_snapshot(self, snapshot: SnapshotMeta) -> None:
         """Restore the state from another node's ``snapshot``. The log already covers it and is kept."""
@@ -424,7 +425,7 @@ class Compaction:
         self._compact(snapshot, keep_from)
         self._may_differ_from_replay = self._set_search is None
         if self._must_reload:
-            self._machine.reload_object(self._prepare_to_load(snapshot))
+            self._load_with(self._machine.reload_object, snapshot)
             self.reloaded_index = snapshot.index
         if not self.is_snapshot_in_use:  # otherwise a slow follower might never receive a complete snapshot
             self._snapshots.discard_except(snapshot)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, BinaryIO, Final, Protocol, cast
 from rayraft.machine.disk.rows import EngineDetached
 from rayraft.machine.pickling.recursion import save_to_bytes, use_compact_pickle_memo, with_deep_stack
 from rayraft.raft.types import SnapshotMeta
-from rayraft.replica.memory.forked import POLL_SECONDS, ChildFailed, ForkedChild, OutOfHeadroom, machine_wide_lock
+from rayraft.replica.memory.forked import POLL_SECONDS, ChildFailed, ForkedChild, ForkUnsuitable, machine_wide_lock
 from rayraft.replica.memory.headroom import (
     UNLIMITED_BYTES,
     estimate_pickle_memo_bytes,
@@ -50,7 +50,7 @@ class SnapshotNotSaved(Exception):
 
 
 class RetryWithoutFork(SnapshotNotSaved):
-    """The child process saving a snapshot ran low on memory, or could not load it. Retry now without forking."""
+    """The child process saving a snapshot ran low on memory, deadlocked or could not load it. Retry without forking."""
 
 
 class Snapshotter(Protocol):
@@ -166,7 +166,7 @@ class ForkSnapshotter:
         except ChildFailed as error:
             self._cancel(worker)
             self._reader.skips_next_fork |= isinstance(error, WorkHung)
-            failure = RetryWithoutFork if isinstance(error, OutOfHeadroom) else SnapshotNotSaved
+            failure = RetryWithoutFork if isinstance(error, ForkUnsuitable) else SnapshotNotSaved
             raise failure(snapshot_not_saved_error(self._meta, str(error))) from error
         if result == _NEEDS_NODE_PROCESS:
             self._reader.skips_next_fork = True

@@ -11,11 +11,9 @@ import io
 import pickle
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
-from rayraft.machine.pickling.recursion import set_recursion_headroom
 from rayraft.machine.protocol import StateMachine
 from rayraft.machine.snapshots import StateNotPreserved
 from rayraft.replica.memory.forked import MAX_RESULT_BYTES, POLL_SECONDS, ChildFailed, fork
@@ -57,7 +55,6 @@ def load_in_child(trial: TrialLoad, save_began_at: float, path: Path) -> None:
     """Load the snapshot file at ``path`` in a child process. Raise StateNotPreserved or TrialInconclusive."""
 
     def load() -> bytes:
-        set_recursion_headroom()
         with path.open("rb") as file:
             file.seek(HEADER_BYTES)
             try:
@@ -70,8 +67,7 @@ def load_in_child(trial: TrialLoad, save_began_at: float, path: Path) -> None:
 
     seconds = MIN_TRIAL_SECONDS + TRIAL_SECONDS_PER_SAVE_SECOND * (time.monotonic() - save_began_at)
     try:
-        # A new thread gets a new OpenMP pool. The forking thread's pool has lost its workers, so it would hang.
-        child = fork(lambda: ThreadPoolExecutor(1).submit(load).result(), background=False)
+        child = fork(load, background=False)
         problem = child.wait(seconds)
     except (ChildFailed, OSError) as error:
         raise TrialInconclusive(str(error)) from error

@@ -8,13 +8,11 @@ from typing import Any
 import pytest
 
 import rayraft
-from rayraft.errors import BadConfiguration
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.pickling import recursion
 from rayraft.machine.pickling.recursion import (
     dumps,
     has_deep_stack,
-    nesting_depth,
     set_recursion_headroom,
     with_deep_stack,
 )
@@ -114,17 +112,17 @@ def test_deeply_nested_local_classes_and_lambdas_are_pickled_by_value() -> None:
     assert type(other) is type(other.inner)
 
 
-def test_object_too_deep_to_pickle_raises_with_its_nesting_depth(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deeply_nested_object_is_pickled_on_the_callers_thread() -> None:
+    threads = set()
+
+    class Bound:
+        def __reduce__(self) -> tuple[Any, ...]:
+            threads.add(threading.get_ident())
+            return int, ()
+
     machine = chain()
-    monkeypatch.setattr(recursion, "STACK_SIZES", ())
-    words = r"the attribute 'first' of Chain has objects nested 20,00\d deep"
-    with pytest.raises(BadConfiguration, match=words):
-        machine.snapshots.check_picklable()
-
-
-def test_nesting_depth_counts_nested_containers_and_objects() -> None:
-    assert nesting_depth([[[]]]) == 3
-    assert nesting_depth(Link(1, Link(2, None))) in (3, 4)  # the numbers are objects, too
+    assert dumps([machine.instance.obj.first, Bound()])
+    assert threads == {threading.get_ident()}
 
 
 def test_applying_an_entry_waits_for_a_deep_traversal_in_another_thread() -> None:

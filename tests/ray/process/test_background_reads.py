@@ -14,7 +14,6 @@ from rayraft.replica import Replica
 from rayraft.replica.faults.divergence import Verdict
 from rayraft.replica.memory import forked, headroom, state_reader
 from rayraft.replica.memory.pausing import ApplyPause
-from rayraft.replica.queries import query_runner
 from tests.disks.support import Order, node_on, numbers_of
 from tests.support import until
 
@@ -41,7 +40,6 @@ class Attempts:
         patch.setattr(state_reader, "time", self)
         patch.setattr(headroom, "heap_bytes", lambda: (1 if self.fault == "no headroom" else -1) << 70)
         patch.setattr(forked, "headroom", lambda: -1 if self.fault == "out of memory" else 1 << 40)
-        patch.setattr(query_runner, "FORK_UNSAFE_MODULES", ())
 
     def _fork(self, work: Callable[[], bytes], **options: Any) -> forked.ForkedChild:
         self.made.append("fork")

@@ -5,17 +5,19 @@ import fcntl
 import os
 import select
 import signal
+import sys
 import tempfile
 import threading
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.replica.memory import state_reader
+from rayraft.replica.memory import forked, state_reader
 from rayraft.replica.memory.forked import MAX_LOCK_WAIT_SECONDS, POLL_SECONDS, ChildFailed, ForkedChild
 from rayraft.replica.memory.pausing import StateReaderThread
 from rayraft.replica.memory.state_reader import (
@@ -27,6 +29,7 @@ from rayraft.replica.memory.state_reader import (
 )
 from tests.replica.support import Clock, no_pause
 from tests.storage.support import join_threads, open_files
+from tests.support import until
 
 
 @pytest.fixture
@@ -229,3 +232,33 @@ def test_urgent_work_skips_the_lock_of_the_machine_unless_memory_is_tight(
     monkeypatch.setattr(state_reader, "fork", lambda *_, keep, background: forks.append(background))
     StateReader(is_urgent=lambda: is_urgent).start(bytes, no_pause)
     assert forks == [waits]
+
+
+@pytest.mark.skipif(not Path("/proc/self/wchan").exists(), reason="needs Linux")
+def test_deadlocked_child_fails_and_the_next_work_does_not_fork(
+    forking: StateReader, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(forked, "STALL_SECONDS", 0.05)
+    assert forking.try_fork(lambda: bytes(threading.Event().wait()), background=False)
+    with pytest.raises(forked.ForkUnsuitable, match="waited for a thread"):
+        until(forking.poll)
+    assert forking.would_pause()
+
+
+@pytest.mark.skipif(not Path("/proc/self/wchan").exists(), reason="needs Linux")
+def test_hung_child_lets_the_next_one_on_the_machine_work(
+    forking: StateReader, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setattr(forked, "STALL_SECONDS", 0.05)
+    assert forking.try_fork(lambda: bytes((tmp_path / "began").write_text("")) + hang())
+    until((tmp_path / "began").exists)
+    monkeypatch.setattr(forked, "STALL_SECONDS", MAX_LOCK_WAIT_SECONDS)
+    assert forked.fork(lambda: b"done").wait(MAX_LOCK_WAIT_SECONDS / 2) == b"done"
+
+
+def test_process_with_an_initialized_gpu_is_not_forked(forking: StateReader, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "torch.cuda", SimpleNamespace(is_initialized=lambda: True))
+    assert forking.would_pause()
+    with pytest.raises(OSError, match="does not survive a fork"):
+        forked.fork(bytes)

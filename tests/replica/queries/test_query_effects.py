@@ -38,8 +38,7 @@ class Reader:
         return os.getpid(), np.random.random(), random.random(), GLOBAL_GENERATOR.random(), self.rng.random()
 
 
-def test_forked_queries_draw_different_numbers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rayraft.replica.queries.query_runner.FORK_UNSAFE_MODULES", ())  # other tests import PyTorch
+def test_forked_queries_draw_different_numbers() -> None:
     drawn = []
     for _ in range(2):
         with forking(Reader, slow="sample") as (_, reader):

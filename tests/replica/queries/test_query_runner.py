@@ -43,7 +43,6 @@ def small_limits(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
         monkeypatch.setattr(large_results, "MAX_REFERENCED_ITEMS", 0)
     monkeypatch.setattr(large_results, "MAX_INLINE_RESULT_BYTES", 5_000)
     monkeypatch.setattr(query_runner, "REPLY_CHUNK_BYTES", 3_000)
-    monkeypatch.setattr(query_runner, "FORK_UNSAFE_MODULES", ())
     set_memory_to_fork(monkeypatch, True)
 
 
@@ -298,7 +297,9 @@ def test_without_a_fork_a_slow_query_runs_in_a_thread(
     why: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     set_memory_to_fork(monkeypatch, why != "memory")
-    monkeypatch.setattr(query_runner, "FORK_UNSAFE_MODULES", () if why == "memory" else (next(iter(sys.modules)),))
+    monkeypatch.setattr(
+        "rayraft.replica.memory.forked.FORK_UNSAFE_MODULES", () if why == "memory" else (next(iter(sys.modules)),)
+    )
     with forking(Reports, slow="when_open") as (group, reports):
         slow = reports.when_open.remote(str(tmp_path / "gate"))
         until(lambda: group.do(lambda: group.replica.apply_pause.query))

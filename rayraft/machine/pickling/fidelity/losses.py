@@ -10,7 +10,7 @@ from rayraft.machine.pickling.state import saved_attributes, unrestored_attribut
 
 _SCALAR_TYPES = frozenset({bool, bytes, float, int, str, type(None)})
 _CODE_TYPES = (type, FunctionType, ModuleType)
-_REBUILD_ADVICE = "omit it in __getstate__ and recreate it in __setstate__"
+_REBUILD_ADVICE = "save its contents in __getstate__ and rebuild it in __setstate__"
 
 
 class Loss(NamedTuple):
