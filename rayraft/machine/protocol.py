@@ -173,5 +173,11 @@ class StateMachine(Protocol):
     def tagged_digest(self) -> bytes:
         """Return a hash like `digest`, then one without the images if there are any, and a byte of flags."""
 
+    def reported_digest(self) -> bytes:
+        """Return the hash of the object that operators compare."""
+
+    def local_digests(self) -> tuple[bytes, bytes]:
+        """Return hashes with and without the images, for comparisons within one process."""
+
     def object_digest(self) -> bytes:
         """Return a hash of the object alone, which a group restored from a backup shares."""

@@ -25,6 +25,7 @@ from rayraft.machine.hashing.tags import (
     CORRECTED,
     FOREIGN_ROWS,
     HAS_IMAGES,
+    LINEAR,
     TaggedContent,
     UnchangedContent,
     has_foreign_rows,
@@ -232,6 +233,7 @@ class ReplicatedMachine:
         # Give the commands the inputs that the leader logged, so that they do the same on every node.
         self.sessions.advance_time(batch.time)
         self.sessions.rules = batch.rules
+        self.sessions.hashes_linearly = APPLY_CONTEXT.hashes_linearly = batch.hashes_linearly
         APPLY_CONTEXT.time = self.sessions.time
         APPLY_CONTEXT.bootstrap_time = batch.founded
         APPLY_CONTEXT.index = entry.index
@@ -457,6 +459,8 @@ class ReplicatedMachine:
 
     @property
     def comparison_tag(self) -> str:
+        if self.sessions.hashes_linearly:
+            return self.digest_tag + LINEAR
         return self.digest_tag + CHUNKED if self.sessions.rules >= CHUNK_RULES else self.digest_tag
 
     def object_digest(self) -> bytes:
@@ -466,14 +470,31 @@ class ReplicatedMachine:
 
     def tagged_digest(self) -> bytes:
         """Return the digest that replicas compare, followed by one byte of flags (`rayraft.machine.hashing.tags`)."""
-        chunk_hasher = hash_chunk if self.sessions.rules >= CHUNK_RULES else None
         content = self._new_stand_in()
-        digest = self._with_sessions(self.machine.digest(content, chunk_hasher))
+        digest = self._with_sessions(self._logged_digest(content))
         if not (isinstance(content, TaggedContent) and content.images.has_images):
             return digest + bytes([content.flags])
         if self.sessions.rules >= RECOVERY_RULES:  # a replay must reproduce at least what is outside the images
-            digest += self.machine.digest(TaggedContent(self.digest_tag, omits_images=True), chunk_hasher)
+            digest += self._logged_digest(TaggedContent(self.digest_tag, omits_images=True))
         return digest + bytes([content.flags | HAS_IMAGES])
+
+    def _logged_digest(self, content: UnchangedContent) -> bytes:
+        if self.sessions.hashes_linearly and isinstance(content, TaggedContent):
+            return self.machine.linear_digest(content)
+        return self.machine.digest(content, hash_chunk if self.sessions.rules >= CHUNK_RULES else None)
+
+    def reported_digest(self) -> bytes:
+        """Return the hash of the object that operators compare, in a form that every member computes."""
+        if self.machine.has_user_class and self.sessions.rules >= RECOVERY_RULES:
+            return self.machine.linear_digest(TaggedContent(self.digest_tag))
+        return self.object_digest()
+
+    def local_digests(self) -> tuple[bytes, bytes]:
+        """Return hashes of the state and the sessions with and without the images. They are never stored."""
+        content = TaggedContent(self.digest_tag)
+        whole = self._with_sessions(self.machine.linear_digest(content))
+        outside = TaggedContent(self.digest_tag, omits_images=True)
+        return whole, self._with_sessions(self.machine.linear_digest(outside)) if content.images.has_images else whole
 
     def _new_stand_in(self) -> UnchangedContent:
         """Return a function that chooses what one digest hashes in place of each object, and collects its flags."""

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from rayraft.machine.outcomes import ExecutionRecord
 from rayraft.machine.protocol import StateMachine
-from rayraft.machine.wire.requests import LATEST_RULES, RESHARD_RULES, CommandBatch, Fragment
+from rayraft.machine.wire.requests import LATEST_RULES, RECOVERY_RULES, RESHARD_RULES, CommandBatch, Fragment
 from rayraft.raft.raft import Raft
 from rayraft.raft.types import EntryKind
 from rayraft.replica.faults.health import StateHealth
@@ -136,6 +136,7 @@ class LogTime:
             execution=execution,
             reload_triggers=reload_triggers,
             seed=seed,
+            hashes_linearly=has_user_class and rules >= RECOVERY_RULES,
         )
 
     def shared_rules(self) -> int:

@@ -28,7 +28,7 @@ def node(tmp_path: Path) -> Iterator[NodeService]:
 
 def at_once(node: NodeService) -> tuple[int, bytes]:
     found: tuple[int, bytes] = node.lifecycle.running_loop().run(
-        lambda r: (r.raft.log.applied, r.machine.machine.digest())
+        lambda r: (r.raft.log.applied, r.machine.machine.linear_digest())
     )
     return found
 
@@ -36,7 +36,7 @@ def at_once(node: NodeService) -> tuple[int, bytes]:
 def test_node_keeps_serving_while_its_digest_is_computed(
     node: NodeService, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    expected, really = at_once(node), ObjectMachine.digest
+    expected, really = at_once(node), ObjectMachine.linear_digest
     begun, may_end = tmp_path / "begun", tmp_path / "may end"
     for path in (begun, may_end):
         os.mkfifo(path)
@@ -46,7 +46,7 @@ def test_node_keeps_serving_while_its_digest_is_computed(
         may_end.read_bytes()
         return really(machine)
 
-    monkeypatch.setattr(ObjectMachine, "digest", slow)
+    monkeypatch.setattr(ObjectMachine, "linear_digest", slow)
     with ThreadPoolExecutor(1) as caller:
         digest = caller.submit(node.digest)
         assert begun.read_bytes() == b"!"
@@ -62,7 +62,7 @@ def test_failed_digest_raises_storage_error(node: NodeService, monkeypatch: pyte
     def fail(machine: ObjectMachine, *_stand_in: object) -> bytes:
         raise ValueError("no order among these keys")
 
-    monkeypatch.setattr(ObjectMachine, "digest", fail)
+    monkeypatch.setattr(ObjectMachine, "linear_digest", fail)
     with pytest.raises(StorageError, match="no order among these keys"):
         node.digest()
 
@@ -72,7 +72,7 @@ def test_hung_digest_times_out_with_storage_error(node: NodeService, monkeypatch
         signal.pause()
         return b"never"
 
-    monkeypatch.setattr(ObjectMachine, "digest", hang)
+    monkeypatch.setattr(ObjectMachine, "linear_digest", hang)
     monkeypatch.setattr("rayraft.ray.process.service.DIGEST_TIMEOUT_SECONDS", 0.0)
     monkeypatch.setattr("rayraft.replica.memory.state_reader.MAX_LOCK_WAIT_SECONDS", 0.0)
     with pytest.raises(StorageError, match="hung for"):

@@ -13,6 +13,7 @@ import numpy as np
 
 import rayraft
 from rayraft.raft.types import Entry
+from tests.machine.hashing.test_linear import dense, ring, shared, with_parents
 from tests.machine.support import saved
 from tests.replica.test_agreement import Agreeing
 
@@ -44,7 +45,8 @@ def larger_results() -> list[Any]:
     receipts = [Receipt({"a", str(number)}, Decimal(number)) for number in range(300)]
     rows = [{"id": number, "tags": ["a", "b"], "size": (0.5, None)} for number in range(100)]
     limits = [(0,) * 200_000, (0,) * 200_001, (bytes(4_000_000),), (bytes(4 << 20),), [[float("nan")]] * 8]
-    return [rows, receipts[:7], receipts[:8], receipts, dict(enumerate(receipts)), np.arange(5000.0), *limits]
+    graphs = [with_parents(600), ring(20), dense(400), shared(600)]
+    return [rows, receipts[:7], receipts[:8], receipts, dict(enumerate(receipts)), np.arange(5000.0), *limits, *graphs]
 
 
 class Results:

@@ -29,7 +29,8 @@ from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.calls import Call, decode_call, decode_results, encode_call, unwrap_result, without_envelopes
 from rayraft.machine.code.class_state import ClassState, class_state_message
 from rayraft.machine.code.classes import local_classes, unpack_class
-from rayraft.machine.hashing.content import content_digest
+from rayraft.machine.hashing.linear import linear_digest
+from rayraft.machine.hashing.tags import UNTAGGED, TaggedContent
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.pickling.by_value import pickle_with_visitor
 from rayraft.machine.pickling.recursion import save_to_bytes, with_fixed_limit
@@ -240,7 +241,7 @@ def check_determinism(
             for number, command in commands.items():
                 answers.append(_apply_command(fresh, number, command))
                 class_state.restore_attributes({})
-            if (answers, fresh.digest()) != outcome:
+            if (answers, fresh.linear_digest()) != outcome:
                 originals = {name: value for name, value in class_state.original_values.items() if name in changed}
                 raise StateDiverged(class_state_message(machine, originals))
         _check_round_trips(build(), planned)
@@ -299,14 +300,15 @@ def _check_in_process(machine: ObjectMachine, calls: list[Call]) -> tuple[list[b
                 "query runs on only one node, so it must not change anything. Mark it with @rayraft.command, or make "
                 "it work on a copy"
             )
-    before = machine.digest()
+    digest = machine.linear_digest()
+    before = machine.linear_digest(TaggedContent(UNTAGGED, omits_images=True))
     machine.restore(io.BytesIO(save_to_bytes(machine.save)))
-    if machine.digest() != before:
+    if machine.linear_digest(TaggedContent(UNTAGGED, omits_images=True)) != before:
         raise StateDiverged(
             "the object is different after it was saved to a snapshot and restored. Check what its __getstate__ "
             "omits, and look for an attribute that changes when it is pickled and unpickled"
         )
-    return answers, before
+    return answers, digest
 
 
 def _observe(machine: ObjectMachine, calls: list[Call], *, round_trips: bool) -> Iterator[Observation]:
@@ -329,7 +331,7 @@ def _result_digest(reply: bytes) -> bytes:
         result = unwrap_result(decode_results(reply)[0])
     except BaseException as error:  # a user's method may raise anything
         result = type(error)
-    return content_digest(result)
+    return linear_digest(result)
 
 
 def _check_round_trips(machine: ObjectMachine, calls: list[Call]) -> None:

@@ -58,7 +58,7 @@ class Bootstrap:
 
         def step() -> bytes:
             machine = self._format(cluster_id, voters, witnesses, awaiting=awaiting, constructs=constructs)
-            return machine.digest() if machine and constructs else b""
+            return machine.linear_digest() if machine and constructs else b""
 
         digest = self._node.thread.run(step)
         return replace(node_report(self._node), initial=digest)

@@ -27,6 +27,7 @@ SHAPES: dict[str, Callable[[Any], Any]] = {
 @pytest.fixture(autouse=True)
 def latest_rules(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(APPLY_CONTEXT, "rules", LATEST_RULES)
+    monkeypatch.setattr(APPLY_CONTEXT, "hashes_linearly", True)
 
 
 def chain_after(result: Any) -> ResultChain:
@@ -69,7 +70,6 @@ def test_identity_set_order_and_the_bits_of_a_nan_do_not_count(shape: Callable[[
 
 
 def test_a_result_with_many_repeats_equals_one_with_copies() -> None:
-    """Only the first of them is hashed as a graph."""
     part = Record([Record({1, "a"}), *range(1000)])
     assert checksum((part,) * 40) == checksum(tuple(copy_of(part) for _ in range(40))) != checksum((part,) * 41)
 

@@ -80,7 +80,7 @@ def test_bootstrap_does_not_construct_the_object_again_after_computing_its_diges
     assert nodes[0].seal().state is NodeState.RUNNING
     assert Counted.made == made
     assert nodes[0].lifecycle.machine is not None
-    assert nodes[0].lifecycle.machine.digest() == initial
+    assert nodes[0].lifecycle.machine.linear_digest() == initial
 
 
 def test_unpicklable_object_is_rejected_before_anything_is_written(nodes: list[NodeService], tmp_path: Path) -> None:

@@ -27,7 +27,7 @@ def compared_group(cls: type) -> Group:
 def test_a_corrupt_item_of_a_large_container_is_repaired(cls: type) -> None:
     group = compared_group(cls)
     follower = next(node for node, each in group.replicas.items() if not each.raft.is_leader)
-    assert group[follower].machine.comparison_tag.endswith("+chunks")
+    assert group[follower].machine.comparison_tag.endswith("+linear" if cls is Store else "+chunks")
     corrupt(group, follower)
     compare(group)
     group.until(lambda: data_of(group[follower]).get("k0") == 0)
