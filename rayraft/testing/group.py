@@ -1,6 +1,7 @@
 """A sandbox group: the metadata that its handles need, and their clients."""
 
 import secrets
+import threading
 from dataclasses import replace
 from functools import cached_property
 from typing import Any, NoReturn
@@ -20,6 +21,7 @@ from rayraft.util.locks import new_rlock
 from rayraft.util.parameters import Duration, normalize_arguments
 
 SANDBOX_CLOSED_MESSAGE = "this handle's sandbox is closed: use a handle only in the test that started its object"
+THREAD_EXIT_SECONDS = 5.0  # how long `close` waits for a client's thread, which may be running a test's callback
 _open_groups: dict[str, LocalGroup] = {}  # by the key stored in pickled handles
 
 
@@ -33,6 +35,7 @@ class LocalGroup:
         self.queries = frozenset(marks) - self.commands
         self.sealed = call_metadata(blueprint.cls, marks)
         self.should_verify_replay = verify and not blueprint.is_builtin
+        self._clock = clock
         self.run_host = LocalWorkers(clock, self.connect)
         self._registry_key = secrets.token_hex(8)
         self._lock = new_rlock()
@@ -80,7 +83,7 @@ class LocalGroup:
     def restart(self) -> None:
         with replica_execution_context():
             try:
-                self.node.restart(verify=self.should_verify_replay)
+                self.node.restart(verify=self.should_verify_replay and not self._clock.has_seen_fakes)
             except StateDiverged:
                 self.should_verify_replay = False  # report it only once
                 raise
@@ -96,8 +99,11 @@ class LocalGroup:
         self.node.stop(closed := ClientClosed(SANDBOX_CLOSED_MESSAGE))
         self._disconnect(closed)
         self.run_host.join()
+        for client in self._clients:
+            if (thread := client.thread.started) is not None and thread is not threading.current_thread():
+                thread.join(THREAD_EXIT_SECONDS)
         try:
-            if self.should_verify_replay and not has_failed:
+            if self.should_verify_replay and not (has_failed or self._clock.has_seen_fakes):
                 with replica_execution_context():
                     self.node.verify_replay()
         finally:

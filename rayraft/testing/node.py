@@ -76,6 +76,8 @@ class LocalNode:
         self._log, self._snapshots = MemoryLogStore(Configuration(voters=self.nodes)), MemorySnapshotStore()
         self._archived_log_entries: list[Entry] = []  # the complete log, for `verify`
         self._cluster_id = new_cluster_id()
+        self._log_time_origin = clock.now() - clock.monotonic()  # log time ignores later jumps of the wall clock
+        self._last_reading = 0.0
         self._clock_offset_seconds = 0.0  # keeps log time from falling behind the sandbox clock
         self._inbox: SimpleQueue[Callable[[Replica], object]] = SimpleQueue()
         self._object_thread = ObjectThread("rayraft-sandbox-object")
@@ -109,7 +111,8 @@ class LocalNode:
                 sys.setrecursionlimit(self._found_limit)
 
     def _now(self) -> float:
-        return self._clock.monotonic() + self._clock_offset_seconds
+        self._last_reading = self._clock.monotonic() + self._clock_offset_seconds
+        return self._last_reading
 
     def _start_replica(self) -> bytes:
         """Start a replica from storage. Return the digest of its snapshot, if any."""
@@ -124,7 +127,7 @@ class LocalNode:
             now=self._now()
             - 2 * _REPLICA_CONFIG.raft.election_timeout,  # skip the wait for the previous lease to expire
             wall_clock=self._clock.now,
-            clock=self._now,
+            clock=lambda: self._last_reading,  # a turn takes no time, so a frozen wall clock is logged as it is
             cluster_id=self._cluster_id,
         )
         replica.log_time.start()
@@ -132,7 +135,8 @@ class LocalNode:
         self._run_loop_iteration()
         replica.raft.campaign()
         self._run_loop_iteration()
-        self._clock_offset_seconds += max(0.0, self._clock.now() - self._log_time() / 1000)
+        expected_log_time = self._log_time_origin + self._clock.monotonic()
+        self._clock_offset_seconds += max(0.0, expected_log_time - self._log_time() / 1000)
         self._inbox.put(_noop)
         return digest
 
@@ -157,6 +161,7 @@ class LocalNode:
     def _serve(self, work: Callable[[Replica], object]) -> None:
         APPLY_CONTEXT.time = self._replica.machine.time  # a query may be answered immediately
         self._blueprint.guard_against_ray_work()
+        self._now()  # for the replica's clock
         work(self._replica)
         self._run_loop_iteration()
 

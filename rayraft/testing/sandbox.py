@@ -1,8 +1,9 @@
 """`rayraft.testing.Sandbox`: replicated objects that run in the test process."""
 
+import importlib
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from math import inf
 from typing import TYPE_CHECKING, Any, cast, overload
 
@@ -10,6 +11,7 @@ from rayraft.client.config import ClientConfig, check_timeout
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, check_handle_class
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed, GroupExists, NoSuchGroup
 from rayraft.formats.api_names import CURRENT_ARGUMENT_NAMES
+from rayraft.machine.ambient.sources import TIME_MACHINE_MODULE, temporary_redirects
 from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.user_class import unwrap_user_class
 from rayraft.ray.constructor_arguments import resolve_references
@@ -56,6 +58,10 @@ class Sandbox:
         self._clock = SandboxClock()
         self._groups: dict[str, LocalGroup] = {}
         self._is_closed = False
+        with suppress(ImportError):  # the redirects must know it, even if the test imports it later
+            importlib.import_module(TIME_MACHINE_MODULE)
+        self._closing = ExitStack()
+        self._closing.enter_context(temporary_redirects())
 
     @normalize_arguments
     def start[Instance](
@@ -213,7 +219,7 @@ class Sandbox:
     def close(self) -> None:
         """Stop all objects and discard their data. Raises StateDiverged if replaying a log gives a different state."""
         groups, self._groups, self._is_closed = self._groups, {}, True
-        with ExitStack() as closing:  # close every group, even if one raises
+        with self._closing as closing:  # close every group, even if one raises
             for group in groups.values():
                 closing.callback(group.close)
 
