@@ -70,13 +70,6 @@ class WithCommand(Tally):
         self.total = 0
 
 
-class Sum:
-    total: int
-
-    def add(self, amount: int) -> int:
-        return self.total + amount
-
-
 class Prices(UserDict[str, int]):
     def cheapest(self) -> str:
         return min(self, key=self.__getitem__)
@@ -117,8 +110,8 @@ def test_methods_from_a_library_are_commands_but_its_source_is_not_stored() -> N
 def test_an_upgrade_to_a_plain_class_waits_until_every_node_would_accept_it() -> None:
     machine = ObjectMachine(WithCommand)
     APPLY_CONTEXT.rules = RECOVERY_RULES - 1
-    with pytest.raises(UpgradeFailed, match="Sum has no method marked"):
-        run(machine, UPGRADE_COMMAND, 0, pack_class(Sum))
+    with pytest.raises(UpgradeFailed, match="Tally has no method marked"):
+        run(machine, UPGRADE_COMMAND, 0, pack_class(Tally))
     APPLY_CONTEXT.rules = RECOVERY_RULES
-    assert run(machine, UPGRADE_COMMAND, 0, pack_class(Sum)) == 1
-    assert run(machine, "add", 2) == 2
+    assert run(machine, UPGRADE_COMMAND, 0, pack_class(Tally)) == 1
+    assert run(machine, "increment") == 1

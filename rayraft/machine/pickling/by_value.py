@@ -10,7 +10,7 @@ import types
 import uuid
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from functools import lru_cache
+from functools import lru_cache, partialmethod
 from operator import getitem
 from typing import Any
 
@@ -35,12 +35,19 @@ def _reduce_lru_cache(cached: Any) -> str | tuple[Any, ...]:
     return make_cached, (cached.__wrapped__, settings["maxsize"], settings["typed"])
 
 
+def _reduce_partialmethod(method: partialmethod[Any]) -> tuple[Any, ...]:
+    return partialmethod, (method.func,), vars(method)
+
+
 def _reduce_lazy_import(placeholder: Any) -> tuple[Any, ...]:
     """A function's global that has not been used yet is stored as what it imports."""
     return getitem, ((placeholder.resolve(),), 0)
 
 
-FUNCTOOLS_REDUCERS: dict[type, Any] = {type(lru_cache(_reduce_lru_cache)): _reduce_lru_cache}
+FUNCTOOLS_REDUCERS: dict[type, Any] = {
+    type(lru_cache(_reduce_lru_cache)): _reduce_lru_cache,
+    partialmethod: _reduce_partialmethod,
+}
 cloudpickle.Pickler.dispatch_table.update(FUNCTOOLS_REDUCERS)
 if sys.version_info >= (3, 15):
     cloudpickle.Pickler.dispatch_table[types.LazyImportType] = _reduce_lazy_import

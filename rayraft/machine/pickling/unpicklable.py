@@ -3,7 +3,7 @@
 import traceback
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from types import ModuleType
+from types import GetSetDescriptorType, MemberDescriptorType, ModuleType
 from typing import Any
 
 import cloudpickle
@@ -15,6 +15,7 @@ from rayraft.machine.pickling.locks import reduce_lock, replacement_for, saves_l
 from rayraft.machine.pickling.recursion import dumping_state
 from rayraft.machine.pickling.state import added_attributes, object_state, state_attributes
 
+_SLOT_TYPES = (GetSetDescriptorType, MemberDescriptorType)
 _GENERAL_ADVICE = (
     "Define __getstate__ to save its contents as plain data, and __setstate__ to rebuild it from them. For an "
     "in-memory SQLite database, save db.serialize(), and pass that to deserialize() of a new connection. Whatever "
@@ -50,7 +51,8 @@ def unpicklable_member(cls: type) -> str:
     """
     bases = [base for base in cls.__mro__ if base.__module__ == cls.__module__]
     members = [(f"{base.__name__}.{name}", value) for base in bases for name, value in vars(base).items()]
-    members = [(name, value) for name, value in members if not is_picklable(value)]
+    # The descriptors of ``__dict__`` and slots fail only because they refer to the class.
+    members = [(name, value) for name, value in members if not (type(value) in _SLOT_TYPES or is_picklable(value))]
     used = [
         (f"{name}, which uses {each}", value)
         for name, member in members
