@@ -168,8 +168,8 @@ def _load_run_code(run: RunExecution, call: Call | None) -> Call:
     except MissingCode as error:
         raise Unreadable(
             f"the run {run.name!r} cannot continue here, because {error}. Its history is intact. Give it your function "
-            "with Flows(coordinator).upgrade(function), then call run.retry(). Or finish or replace it under rayraft "
-            "2.0.0 and the old Python"
+            "with Flows(coordinator).upgrade(function, run.name), then call run.retry(). Or finish or replace it "
+            "under rayraft 2.0.0 and the old Python"
         ) from None
     except Exception as error:
         raise Unreadable(
