@@ -373,33 +373,9 @@ def _is_picklable(value: Any, loaded: LoadedClass) -> bool:
     return True
 
 
-def advise_omitting(cls: type | None, names: Collection[str]) -> str:
-    """Tell how to leave ``names`` out of the state, with methods to paste if they suit the class."""
-    if cls is None or slots_of(cls) or _has_own_setstate(cls):
-        return f"Omit {', '.join(names)} in __getstate__, and recreate what you omit in __setstate__"
-    written = _init_assignments(cls, "self")
-    lines = [
-        "def __getstate__(self):",
-        "    state = self.__dict__.copy()",
-        *(f'    state.pop("{name}", None)' for name in names),
-        "    return state",
-        "",
-        "def __setstate__(self, state):",
-        "    self.__dict__.update(state)",
-        *(f"    {_assignment_line(cls, name, written.get(name), 'self')}" for name in names),
-    ]
-    source = textwrap.indent("\n".join(lines), "    ")
-    return f"Add this to the class:\n\n{source}\n"
-
-
-def _has_own_setstate(cls: type) -> bool:
-    inherited = getattr(store_base(cls), "__setstate__", None)
-    return getattr(cls, "__setstate__", None) is not inherited
-
-
 def generate_migration_hook(cls: type, others: Collection[str]) -> str:
     """Return the source of a migration method that sets the new attributes ``others`` as ``__init__`` does."""
-    written = _init_assignments(cls, "new")
+    written = _init_assignments(cls)
     assignments = [_assignment_line(cls, name, written.get(name)) for name in others]
     return _hook_source(cls, [*_attribute_copy_lines(cls, others), *assignments])
 
@@ -422,18 +398,18 @@ def _attribute_copy_lines(cls: type, others: Collection[str]) -> Iterator[str]:
     yield from (_assignment_line(cls, name, f"old.{name}") for name in slots_of(cls) if name not in others)
 
 
-def _assignment_line(cls: type, name: str, code: str | None, obj: str = "new") -> str:
+def _assignment_line(cls: type, name: str, code: str | None) -> str:
     """Return the source line of a generated migration method that sets an attribute to ``code`` or a placeholder."""
     value, comment = code or "...", "" if code else "  # the value for the stored data"
     if is_private_field(cls, name):
-        name, value = PYDANTIC_PRIVATE, f'{{**({obj}.{PYDANTIC_PRIVATE} or {{}}), "{name}": {value}}}'
+        name, value = PYDANTIC_PRIVATE, f'{{**(new.{PYDANTIC_PRIVATE} or {{}}), "{name}": {value}}}'
     if inspect.getattr_static(cls, "__setattr__") is object.__setattr__:
-        return f"{obj}.{name} = {value}{comment}"
-    return f'object.__setattr__({obj}, "{name}", {value}){comment}'
+        return f"new.{name} = {value}{comment}"
+    return f'object.__setattr__(new, "{name}", {value}){comment}'
 
 
-def _init_assignments(cls: type, obj: str) -> dict[str, str]:
-    """Return the source of each value that ``__init__`` assigns to an attribute, with `self` renamed to ``obj``.
+def _init_assignments(cls: type) -> dict[str, str]:
+    """Return the source of each value that ``__init__`` assigns to an attribute, with `self` renamed to `new`.
 
     Values that depend on the constructor's arguments are omitted.
     """
@@ -447,7 +423,7 @@ def _init_assignments(cls: type, obj: str) -> dict[str, str]:
         if any(name.id in others for name in used):
             continue
         for name in used:
-            name.id = obj if name.id == own else name.id
+            name.id = "new" if name.id == own else name.id
         for target in node.targets if isinstance(node, ast.Assign) else [node.target]:
             if isinstance(target, ast.Attribute) and ast.unparse(target.value) == own:
                 assignments[target.attr] = ast.unparse(node.value)

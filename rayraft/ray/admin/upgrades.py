@@ -21,7 +21,7 @@ from rayraft.machine.code.classes import (
 )
 from rayraft.machine.code.fingerprint import edited_parts, fingerprint_class
 from rayraft.machine.code.former_names import ModuleAndName, is_class_available, is_importable, moved_class_hint
-from rayraft.machine.code.migration import MIGRATE_HOOK, UnpicklableAttributes, advise_omitting, generate_migration_hook
+from rayraft.machine.code.migration import MIGRATE_HOOK, UnpicklableAttributes, generate_migration_hook
 from rayraft.machine.code.modules import BUILTIN_CLASSES, Sources, unpack_sources
 from rayraft.machine.code.successors import StoredClasses, changed_classes, find_successors
 from rayraft.machine.objects import UPGRADE_COMMAND
@@ -197,7 +197,8 @@ def add_new_attributes(cluster: GroupActors, packed: bytes, node: NodeId, cls: t
     if isinstance(attributes, UnpicklableAttributes):
         raise UpgradeFailed(
             f"{cluster.name!r} was not upgraded to the new {name}, and nothing was changed: its __init__ sets "
-            f"{', '.join(attributes.names)}, which snapshots cannot save. {advise_omitting(cls, attributes.names)}"
+            f"{', '.join(attributes.names)}, which snapshots cannot save. Save the contents as plain data in "
+            "__getstate__, and rebuild from them in __setstate__. Whatever is not saved is lost in a restart"
         )
     if attributes.others:
         names = ", ".join(attributes.others)

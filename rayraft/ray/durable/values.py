@@ -33,8 +33,8 @@ _SMALL_STATE_BYTES = 16 << 10
 _LONG_CONTAINER = 256
 _CONTAINERS = frozenset({id(list), id(dict), id(deque)})
 _REMEDY = (
-    "List the attribute in transient=, or omit the value in its holder's __getstate__. If threads change the state, "
-    "name their lock with lock="
+    "Save its contents in the __getstate__ of the object that holds it. If it holds no data, list the attribute in "
+    "transient=. If threads change the state, name their lock with lock="
 )
 
 

@@ -166,9 +166,21 @@ def test_documented_methods_survive_a_reshard() -> None:
     assert (shards.values("n"), shards.call("get", KEYS[0])) == ([24], 1)
 
 
-def test_unchanged_class_is_refused_with_methods_that_work(machine: ObjectMachine) -> None:
-    mended = with_remedy(machine, Conn, "sets db, which snapshots cannot save")
-    assert upgraded(machine, mended) == {"n": 2, "db": True}
+def test_unchanged_class_is_refused_with_a_remedy_that_keeps_its_data(machine: ObjectMachine) -> None:
+    class Mended(Conn):
+        def __getstate__(self) -> Any:
+            return vars(self) | {"db": "".join(self.db.iterdump())}
+
+        def __setstate__(self, state: Any) -> None:
+            vars(self).update(state, db=sqlite3.connect(":memory:"))
+            self.db.executescript(state["db"])
+
+    with pytest.raises(rayraft.UpgradeFailed, match=r"sets db, which snapshots cannot save\. Save the contents"):
+        upgraded(machine, Conn)
+    machine.instance.obj.db = sqlite3.connect(":memory:")
+    machine.instance.obj.db.executescript("create table kept(value); insert into kept values (7)")
+    assert upgraded(machine, Mended) == {"n": 2, "db": True}
+    assert restored(Stored, saved(machine)).instance.obj.db.execute("select * from kept").fetchall() == [(7,)]
 
 
 class WithNewAttribute(WithTuple):
