@@ -137,7 +137,7 @@ MOVED = {
     "machine.parting": "machine.sharding.by_key",
     "machine.parts": "machine.pickling.buffer_streams",
     "machine.pieces": "machine.wire.chunks",
-    "machine.query_guard": "machine.checks.query_guard",
+    "machine.query_guard": "machine.checks.query_check",
     "machine.recursion": "machine.pickling.recursion",
     "machine.requests": "machine.wire.requests",
     "machine.routes": "machine.sharding.routes",

@@ -82,6 +82,7 @@ _BINARY_HEADER = struct.Struct(">BI")  # of MessagePack bytes, from 64 KiB on
 _BINARY_TAG = 0xC6
 _MSGPACK_SHORT_LIST_TAGS = range(0x90, 0xA0)
 _ENVELOPE_NAMES = tuple(name.encode() for name in ENVELOPES)
+_MAX_NAME_OFFSET = 64  # of the method in a call, even a pickled one inside a broadcast
 _METHOD_NAME_BYTES = slice(2, 32)  # of a MessagePack call: a short name follows the tags of the list and the string
 _SEALED_EXT_CODE = 1  # the MessagePack extension code for `Sealed`
 
@@ -369,6 +370,17 @@ def without_envelopes(call: bytes) -> bytes:
         return call
     enclosed_call = decode_msgpack_call(call)[-1]
     return without_envelopes(enclosed_call)
+
+
+def encoded_names(method: str) -> tuple[bytes, bytes]:
+    """Return how a method's name appears in a plain call and in a pickled one, for `may_call`."""
+    name = method.encode()
+    return msgspec.msgpack.encode(method), pickle.SHORT_BINUNICODE + bytes([len(name) % 256]) + name
+
+
+def may_call(call: bytes, names: Iterable[bytes]) -> bool:
+    """Return whether a call has one of these `encoded_names` near its start, as its method or rarely as an argument."""
+    return any(name in call[: _MAX_NAME_OFFSET + len(name)] for name in names)
 
 
 def _is_envelope(call: bytes | memoryview) -> bool:

@@ -228,7 +228,7 @@ class Instance:
         with self.rows.writable():
             self.replace_object(load_object(self.cls, pickled_state))
 
-    def undo_query(self, pickled_state: bytes) -> None:
+    def undo_guard(self, pickled_state: bytes) -> None:
         with self.rows.writable(), loading_state(self.rows):
             self.roll_back_to(pickled_state)
 

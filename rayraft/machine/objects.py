@@ -8,7 +8,7 @@ from typing import Any, BinaryIO
 
 import msgspec
 
-from rayraft.errors import ArchiveFenced, BadCall, ClassNotLoadable
+from rayraft.errors import ArchiveFenced, BadCall, ClassNotLoadable, StateDiverged
 from rayraft.formats.moves import bind_legacy_moves
 from rayraft.machine.api.context import APPLY_CONTEXT, QUERY_TIME
 from rayraft.machine.api.decorators import Mark as Mark  # stored classes find these three here
@@ -41,14 +41,14 @@ from rayraft.machine.calls import (
     pickle_result,
 )
 from rayraft.machine.checks.observer import CommandObserver
-from rayraft.machine.checks.query_guard import QueryGuard, attribute_digests
+from rayraft.machine.checks.query_check import RECORD_WRITERS, QueryCheck, QueryWrites
 from rayraft.machine.code.classes import (
     LoadedClass,
 )
 from rayraft.machine.disk.disk_dict import DiskDict, check_class_attributes
 from rayraft.machine.disk.rows import CURRENT, RowFault
 from rayraft.machine.guarded_calls import GuardedCalls
-from rayraft.machine.hashing.content import state_content
+from rayraft.machine.hashing.content import content_digest, state_content
 from rayraft.machine.hashing.digest import DIGEST_HOOK, HashChunk, digest_of
 from rayraft.machine.hashing.linear import in_name_order, linear_digest
 from rayraft.machine.hashing.tags import UNTAGGED, TaggedContent
@@ -57,7 +57,7 @@ from rayraft.machine.keyed_calls import KeyedCalls
 from rayraft.machine.outcomes import TIMER_POSITION, OutcomeRecorder
 from rayraft.machine.paused_runs import COUNT_PAUSED_RUNS, bind_pause_commands, count_paused_runs, is_coordinator
 from rayraft.machine.pickling.arguments import PICKLE_PROTOCOL, PLAIN_TYPES, SealedArguments
-from rayraft.machine.pickling.state import RollbackFailed, object_state
+from rayraft.machine.pickling.state import RollbackFailed, object_state, state_attributes
 from rayraft.machine.pickling.unpickling import (
     ShippedClasses,
 )
@@ -109,12 +109,8 @@ class ObjectMachine:
     ``instance`` holds the object. ``upgrades``, ``timer_calls``, ``snapshots``, ``mover`` and ``attributes`` act on it.
 
     A *packet* is an encoded list of calls. A *marked* method has ``@command`` or ``@query``. A *built-in* class is one
-    of rayraft's own, such as `KeyValue`; any other is a *user's*. Two words have two meanings each:
-
-    - ``self.guard`` is the *query guard*, which detects and undoes changes that queries make to a user's object.
-      ``instance.guards`` are the methods' ``when=`` conditions.
-    - A *fenced call* carries a lock's fencing token. A *fenced group* must reject all calls to the object, because its
-      archive says so (`reject_calls`).
+    of rayraft's own, such as `KeyValue`; any other is a *user's*. A *fenced call* carries a lock's fencing token. A
+    *fenced group* must reject all calls to the object, because its archive says so (`reject_calls`).
 
     1. The class is part of the state. A logged command replaces it, and each snapshot records its class.
     2. A command's effect depends only on the log and the state. A failed upgrade fails on every replica and changes
@@ -173,7 +169,7 @@ class ObjectMachine:
         self._commands: dict[str, Callable[..., Any]] = {}
         self._queries: dict[str, Callable[..., Any]] = {}
         self._fenced_reason = ""  # why the object's own methods must not run, or empty if they may
-        self.guard: QueryGuard | None = None  # detects queries that mutate the object; None for rayraft's own classes
+        self.query_check = QueryCheck(instance)  # unused for rayraft's own classes
         self.has_user_class = False
 
         # What the machine's owner may set.
@@ -223,10 +219,6 @@ class ObjectMachine:
         self._key_argument_positions = {
             name: route.key_position for name, route in instance.routes.items() if route.key
         }
-        if instance.is_built_in:
-            self.guard = None  # rayraft's own queries never mutate the object
-        else:
-            self.guard = QueryGuard(instance.loaded_class, self._queries, instance.undo_query, self._isolate)
 
     def _bind_methods(self) -> None:
         """Bind the command and query tables to the object in place, so calls after a rollback see the new object."""
@@ -238,8 +230,7 @@ class ObjectMachine:
         self._commands |= self.mover.bind(self._object, self.instance.loaded_class.names)
         self._bind_marked_methods()
         self._bind_internal_methods()
-        if self.guard is not None:
-            self.guard.bind(self._object)
+        self.query_check.invalidate()
         if self._fenced_reason:
             self._fence_marked_methods()
 
@@ -247,7 +238,8 @@ class ObjectMachine:
         """Add the object's own commands and queries to the tables."""
         for name, mark in self.instance.marks.items():
             if not mark.is_command:
-                self._queries[name] = self._isolate(name, bind_query(self._object, name, self.instance.guards))
+                method = self._isolate(name, bind_query(self._object, name, self.instance.guards))
+                self._queries[name] = partial(self.query_check.call, name, method) if self.has_user_class else method
             elif mark.atomic:
                 self._commands[name] = partial(self._run_atomic, name)
             else:
@@ -314,8 +306,8 @@ class ObjectMachine:
 
         Raise msgspec.DecodeError if the packet is malformed.
         """
-        if self.guard is not None:  # it is a user's class
-            self.guard.invalidate()  # what it remembers of the state is about to be outdated
+        if self.has_user_class:
+            self.query_check.invalidate()
             APPLY_CONTEXT.thread = threading.get_ident()
             self.rows.kept.enable(APPLY_CONTEXT.rules >= KEPT_VALUE_RULES)
         services = self.services
@@ -367,9 +359,9 @@ class ObjectMachine:
             self.observer.results.hash_object(result)
         return frozen
 
-    def query(self, packet: bytes, budget: ResultSizeBudget | None = None) -> bytes:
-        """Run a packet of queries and return the encoded results. Raise ResultsTooLarge beyond the ``budget``."""
-        results = self.query_results(packet, budget, freeze_result)
+    def query(self, packet: bytes, budget: ResultSizeBudget | None = None, is_for_watch: bool = False) -> bytes:
+        """Like `query_results`, but return the encoded results. Raise ResultsTooLarge beyond the ``budget``."""
+        results = self.query_results(packet, budget, is_for_watch, freeze_result)
         if budget is not None:
             budget.check(results)
         if self.observer.warnings:
@@ -379,22 +371,29 @@ class ObjectMachine:
         return encode_results(results) + encode_tracebacks(self.tracebacks)
 
     def query_results(
-        self, packet: bytes, budget: ResultSizeBudget | None = None, keep: Callable[[Any], Any] = UncopiedResult
+        self,
+        packet: bytes,
+        budget: ResultSizeBudget | None = None,
+        is_for_watch: bool = False,
+        keep: Callable[[Any], Any] = UncopiedResult,
     ) -> list[Any]:
         """Run a packet of queries until the ``budget`` is exhausted, and return their results without encoding them.
 
         Without a budget, each result that is not plain is replaced with ``keep(result)``. With one, the budget copies
         such results, and ``keep`` is unused.
+
+        Raise QueryWrites if the calls must run as commands. A watch cannot send any, so its changes are undone instead.
         """
         rows = self.rows
         CURRENT.rows = rows
         try:
-            if self.guard is None or self._fenced_reason:  # the guard would bind the object's own methods again
+            if not self.has_user_class:
                 return self._run_queries(budget, keep, packet)
             QUERY_TIME.clock = self.query_clock
             QUERY_TIME.reading = _CLOCK_NOT_READ
             try:
-                return self.guard.run_queries(partial(self._run_queries, budget, keep), packet)
+                run = self.query_check.run_without_effect if is_for_watch else self.query_check.run_queries
+                return run(partial(self._run_queries, budget, keep, packet))
             finally:
                 QUERY_TIME.clock = None
         finally:
@@ -403,19 +402,14 @@ class ObjectMachine:
 
     def _run_guards(self, calls: list[Call]) -> list[Any]:
         """Evaluate ``when=`` conditions. Like `query_results`, for calls that are decoded once and run many times."""
-
-        def run(_packet: bytes) -> list[Any]:
-            return self._run(self._queries, calls, keep=bool, results=[])  # only the truth of a result matters
-
+        if self.query_check.is_dirty:  # they are evaluated again within a second
+            return [False] * len(calls)
+        run = partial(self._run, self._queries, calls, keep=bool, results=[])  # only the truth of a result matters
         CURRENT.rows = self.rows
         QUERY_TIME.clock = self.query_clock
         QUERY_TIME.reading = _CLOCK_NOT_READ
-        # The query guard, which detects mutations, takes a packet. Only the number of its calls matters.
-        placeholder_packet = msgspec.msgpack.encode([None] * len(calls))
         try:
-            if self.guard is None or self._fenced_reason:  # the guard would bind the object's own methods again
-                return run(placeholder_packet)
-            return self.guard.run_queries(run, placeholder_packet)
+            return self.query_check.run_without_effect(run) if self.has_user_class else run()
         finally:
             QUERY_TIME.clock = None
             self.rows.raise_fault()
@@ -517,14 +511,15 @@ class ObjectMachine:
                     result = methods[name](*call)
                 else:
                     name, args, kwargs = self.instance.load_call(call)
-                    if name not in methods:
+                    method = methods.get(name) or self._find_other_method(name, is_command=methods is self._commands)
+                    if method is None:
                         raise BadCall(self._unknown_method_message(name))
-                    result = methods[name](*args, **kwargs)
+                    result = method(*args, **kwargs)
                 if type(result) in PLAIN_TYPES:
                     results.append(result)
                 else:
                     results.append(keep(result))
-            except RowFault, RollbackFailed:  # the state is unreliable
+            except RowFault, RollbackFailed, QueryWrites:  # no result of the packet may leave
                 raise
             except QueryDeclined:
                 break
@@ -547,6 +542,24 @@ class ObjectMachine:
                 result = args = kwargs = _FORGOTTEN  # they would count as references to those values
                 self._store_open_values(results, call)
         return results
+
+    def _find_other_method(self, name: str, *, is_command: bool) -> Callable[..., Any] | None:
+        """Return what runs a query that was sent as a command, or `RECORD_WRITERS`."""
+        if is_command and self.has_user_class and not APPLY_CONTEXT.predates(RECOVERY_RULES):
+            if name == RECORD_WRITERS:
+                return lambda version, writer: self.services.writers.add((version, writer))
+            if name == BROADCAST_CALL:
+                return self._run_broadcast_query_as_command
+            if name in self.instance.marks:
+                return self._query_as_command(name)
+            return self._queries.get(name)  # one of rayraft's own may be sent together with a writer
+        return None
+
+    def _query_as_command(self, name: str) -> Callable[..., Any]:
+        if self._fenced_reason:
+            return self._raise_fenced
+        method = self.mover.command(name, self.instance.routes.get(name))
+        return partial(self.guarded_calls.run_command, name, method) if name in self.instance.guards else method
 
     def _store_open_values(self, results: list[Any], call: Any) -> None:
         """Store what the last command has changed in place. If that fails, the error replaces the command's result."""
@@ -591,6 +604,13 @@ class ObjectMachine:
         if name not in self._queries:
             raise BadCall(self._unknown_method_message(name))
         return self._queries[name](*args, **kwargs)
+
+    def _run_broadcast_query_as_command(self, last: int, call: bytes) -> Any:
+        name, args, kwargs = self.instance.load_call(decode_msgpack_call(call))
+        if name not in self._queries:
+            raise BadCall(self._unknown_method_message(name))
+        method = self._query_as_command(name) if name in self.instance.marks else self._queries[name]
+        return method(*args, **kwargs)
 
     def _run_streamed_query(self, name: str = "", /, *args: Any) -> Any:
         """Run a lookup among the commands, or raise QueryDeclined. Without a ``name``, this is `STREAM_PROBE`."""
@@ -651,22 +671,29 @@ class ObjectMachine:
             self.snapshots.save(stream)
 
     def _reading_state(self) -> UserCall:
-        """Wait for a slow query, which may have changes to undo, and return a context in which to read the state.
+        """Wait for a slow query, which may change the object, and return a context in which to read the state.
 
         The context records that user code is running, because reading the state calls the user's hooks.
         """
         if self.slow_query is not None:
             self.slow_query.join()
+        if self.query_check.is_dirty and not self.instance.is_blank:
+            self.rows.raise_fault()
+            raise StateDiverged("a query has changed this node's object, which is about to be rebuilt. Try again")
         return UserCall()
 
     def restore(self, stream: BinaryIO) -> None:
         """Replace the state with the result of `save`. The engine must already have the rows from that moment."""
         self.snapshots.restore(stream)
+        self.query_check.is_dirty = False
 
     def attribute_digests(self) -> dict[str, bytes]:
         """Return a hash of each attribute, which shows where two states differ."""
         get_state = getattr(self.cls, DIGEST_HOOK, object_state)
-        return attribute_digests(get_state(self.instance.obj))
+        state = get_state(self.instance.obj)
+        attributes = state_attributes(state)
+        parts = {"its state": state} if attributes is None else attributes
+        return {str(name): content_digest(value) for name, value in parts.items()}
 
     def linear_digest(self, content: TaggedContent | None = None) -> bytes:
         """Return a hash of the state."""

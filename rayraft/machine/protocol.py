@@ -7,7 +7,7 @@ from rayraft.machine.api.services import Services
 from rayraft.machine.archive_state import ArchiveState
 from rayraft.machine.checks.observer import CommandObserver
 from rayraft.machine.checks.packages import InstalledPackages
-from rayraft.machine.checks.query_guard import QueryGuard
+from rayraft.machine.checks.query_check import QueryCheck
 from rayraft.machine.guarded_calls import GuardedCalls
 from rayraft.machine.outcomes import OutcomeRecorder
 from rayraft.machine.sessions import SessionTable
@@ -40,14 +40,16 @@ class QueryTarget(Protocol):
     tracebacks: dict[int, str]  # by call index in the last packet
     slow_query: UserCall | None  # the last query that ran beside the event loop; saving and hashing wait for it
     query_clock: Callable[[], int] | None  # the current log time in ms, for `rayraft.now`
-    guard: QueryGuard | None  # None if the queries are known to be read-only
+    query_check: QueryCheck
     has_user_class: bool  # False for rayraft's own classes, such as `KeyValue`
     guarded_calls: GuardedCalls
 
-    def query(self, packet: bytes, budget: ResultSizeBudget | None = None) -> bytes:
-        """Return the encoded results."""
+    def query(self, packet: bytes, budget: ResultSizeBudget | None = None, is_for_watch: bool = False) -> bytes:
+        """Return the encoded results. Raise QueryWrites if the calls must run as commands, except for a watch."""
 
-    def query_results(self, packet: bytes, budget: ResultSizeBudget | None = None) -> list[Any]:
+    def query_results(
+        self, packet: bytes, budget: ResultSizeBudget | None = None, is_for_watch: bool = False
+    ) -> list[Any]:
         """Return the unencoded results. With a ``budget``, the calls after it is exhausted do not run."""
 
     def decode_packet_calls(self, packet: bytes) -> list[Any]:

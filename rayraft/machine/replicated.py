@@ -100,6 +100,7 @@ class ReplicatedMachine:
         "archive",
         "environment",
         "fragments",
+        "initial_state",
         "leader_versions",
         "machine",
         "observer",
@@ -121,6 +122,7 @@ class ReplicatedMachine:
         self.sessions = SessionTable() if sessions is None else sessions
         self.archive = ArchiveState()
         self.fragments = Reassembly()
+        self.initial_state = b""  # if set, the result of `save` from which a log without a snapshot starts
         self.upgrade_proposed = False  # set by `reject_unloadable_calls`, and cleared by the leader that proposes it
         self._has_foreign_rows = False  # whether the rows on disk were hashed under another digest tag
 
@@ -427,7 +429,7 @@ class ReplicatedMachine:
     def start_over(self) -> None:
         self.machine.instance.is_blank = True
         self.observer.load(b"")
-        self.restore(io.BytesIO(save_to_bytes(ReplicatedMachine(self.machine).save)))
+        self.restore(io.BytesIO(self.initial_state or save_to_bytes(ReplicatedMachine(self.machine).save)))
 
     def trial_load(self, stream: BinaryIO) -> None:
         _read_preamble(stream)

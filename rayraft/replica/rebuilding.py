@@ -36,7 +36,7 @@ class StateRebuilder:
         self._disk = disk
         self._chain = machine.observer.results
 
-    def rebuild(self, last_index: int) -> None:
+    def rebuild(self, last_index: int, *, needs_snapshot: bool = True) -> None:
         """Replace the state with that after the entry at ``last_index``, which is the last one that was applied."""
         chain = self._chain
         results = chain.latest
@@ -44,7 +44,8 @@ class StateRebuilder:
         must_salt = chain.must_salt
         is_reproducible = chain.salted_at <= self._store.snapshot().index
         self._keepalive.run(self._replay, last_index)
-        self._compaction.request_snapshot()  # in place of the abandoned one; it also shortens the next replay
+        if needs_snapshot:  # in place of the abandoned one; it also shortens the next replay
+            self._compaction.request_snapshot()
         if is_reproducible and chain.latest == results:
             chain.restart_count = restart_count
             chain.must_salt = must_salt

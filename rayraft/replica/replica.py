@@ -72,6 +72,7 @@ from rayraft.replica.queries.stalls import STALL_REPORT_INDEX, QueryStalls
 from rayraft.replica.queries.turn_order import TurnOrder
 from rayraft.replica.queries.waiters import WaiterHandler
 from rayraft.replica.queries.watches import WatchHandler
+from rayraft.replica.queries.writers import WRITERS_EXTENSION, WriterRecorder
 from rayraft.replica.rebuilding import StateRebuilder
 from rayraft.replica.reverting import StrayReverter
 from rayraft.replica.snapshots.compaction import Compaction
@@ -222,6 +223,8 @@ class Replica:
         )
         self._recovery = HaltedNodeRecovery(raft, health, self.applier, self.compaction, send)
         rebuilder = StateRebuilder(raft, machine, store, self.applier, self.compaction, self._keepalive, disk)
+        self._rebuilder = rebuilder
+        self._query_check = machine.queries.query_check
         self.reverter = StrayReverter(machine, store, rebuilder, self._keepalive, clock, forks=fork_queries)
         self.applier.revert = self.reverter.revert
 
@@ -252,7 +255,7 @@ class Replica:
         # Clients' queries, commands and watches.
         self._query_stalls = QueryStalls(raft, turn_clock, send)
         self.query_runner = QueryRunner(
-            raft, machine, turn_clock, health, pause, self._query_stalls, forks=fork_queries
+            raft, machine, turn_clock, health, pause, self._query_stalls, self.log_time.shared_rules, forks=fork_queries
         )
         self._read_handler = ReadHandler(raft, self.query_runner, health, pause, counters, clock)
         self.waiters = WaiterHandler(raft, machine.queries.guarded_calls, turn_clock, pause)
@@ -274,6 +277,7 @@ class Replica:
             self.waiters,
             self._turn_order,
         )
+        self._writer_recorder = WriterRecorder(raft, self._query_check, self.proposer, self.log_time, send)
         self.command_collector = self.proposer.collector
         self.read_collector = self._read_handler.collector
         self.command_collector.sibling = self.read_collector
@@ -310,6 +314,7 @@ class Replica:
 
         # Messages from other nodes. Those without a handler go to the Raft core.
         self.extension_handlers: dict[str, Callable[[Extension], None]] = {}  # by kind
+        self.extension_handlers[WRITERS_EXTENSION] = self._writer_recorder.on_report
         self._message_handlers: dict[type, Callable[[Any], None]] = {
             Extension: self._on_extension,
             AppendEntries: self._on_first_append,  # it removes itself, so later appends go straight to the core
@@ -379,6 +384,8 @@ class Replica:
             deadline = min(deadline, self.query_runner.next_due)
         if self.fragmenter.queue and self.fragmenter.is_ready and self.proposer.may_propose:
             return this_turn  # the next fragment of a large request can be proposed
+        if self._query_check.is_dirty and self.apply_pause.query is None and self._health.halted is None:
+            return this_turn
         halt = self._health.halted
         if halt is not None and halt.reason is HaltReason.BEHIND and not self.apply_pause.readers:
             return this_turn  # a rebuilt state catches up by one batch of entries per turn
@@ -430,6 +437,7 @@ class Replica:
             warnings=tuple(self.machine.observer.warnings.items()),
             reshard=self.machine.services.shard.request,
             keys=count_keys(self.machine.services.owner),
+            writing_queries=tuple(self._query_check.writers()),
         )
 
     @property
@@ -747,6 +755,8 @@ class Replica:
         if agreement is not None and agreement.is_applying_slow:
             agreement.before_slow_apply()
         for entry in entries:
+            if self._query_check.is_dirty and self._health.halted is None:
+                self._undo_query(entry.index - 1)
             if self.disk is not None and self.disk.has_rows:
                 replies, seconds = apply_and_time(self.applier.apply, entry)
                 replay_seconds += seconds
@@ -775,8 +785,15 @@ class Replica:
             self.on_state_replaced(ready.snapshot.index)
         return self._process_ready(ready, self._tracing.traced_log_store(ready))
 
+    def _undo_query(self, applied: int) -> None:
+        """Rebuild the object from the log, because a query has changed it."""
+        self.apply_pause.wait()
+        self._rebuilder.rebuild(applied, needs_snapshot=self.compaction.has_work)
+
     def halt(self, reason: HaltReason, index: int) -> None:
         """Stop serving clients until the state is rebuilt at ``index`` or later. Log replication continues."""
+        if self._query_check.is_dirty and self._health.halted is None:  # some halted nodes resume with their own state
+            self._undo_query(self.raft.log.applied)
         self._health.halted = Halt(reason, index, halted_since=self.raft.now, next_index_to_apply=index)
         self.compaction.drop_pending_snapshot()
         self.reject_all(self._health.rejection_reply())
@@ -813,6 +830,10 @@ class Replica:
                 self._process_pending_work()
         if self.query_runner.deferred_queries:
             self.query_runner.advance()
+        if self._query_check.is_dirty and self.apply_pause.query is None and self._health.halted is None:
+            self._undo_query(raft.log.applied)
+        if self._query_check.found and self._writer_recorder.report():
+            self._process_pending_work()
 
         # Compare the replicas' states.
         is_comparing = (
@@ -839,7 +860,7 @@ class Replica:
 
         # Take and send snapshots.
         has_snapshot_work = compaction.has_work or self.snapshot_sender.transfers_by_follower
-        if has_snapshot_work and self.applier.may_snapshot:
+        if has_snapshot_work and self.applier.may_snapshot and not self._query_check.is_dirty:
             compaction.compact_if_due()
         if self.snapshot_sender.transfers_by_follower:
             self._snapshot_exchange.send_chunks(turn_clock.turn_start)

@@ -98,3 +98,4 @@ class ReplicaStatus:
     warnings: tuple[tuple[str, str], ...] = ()  # the subject and text of each warning that it sends to callers
     reshard: bytes = b""  # on a first shard, its encoded `ReshardRequest`
     keys: int | None = None  # the number of rows in the attributes that are partitioned by key, if it has any
+    writing_queries: tuple[str, ...] = ()  # those that run as commands, because they change the object

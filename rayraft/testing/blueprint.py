@@ -63,6 +63,7 @@ class Blueprint:
             machine = ReplicatedMachine(ObjectMachine(self.cls, names=self._shipped_classes, blank=True))
             with APPLY_CONTEXT.during_init():
                 machine.restore(io.BytesIO(self._initial_state))
+            machine.initial_state = self._initial_state
             return machine
         machine = self._construct()
         if self.is_builtin:

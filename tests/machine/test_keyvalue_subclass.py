@@ -8,6 +8,7 @@ import pytest
 
 import rayraft
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
+from rayraft.machine.checks.query_check import QueryWrites
 from rayraft.machine.code.classes import pack_class
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.sharding.moves.commands import DECIDE_MOVE
@@ -166,7 +167,7 @@ def test_log_of_the_last_release_replays_without_an_attribute_that_holds_a_lock(
 
 @pytest.mark.parametrize("store", [rayraft.KeyValue, rayraft.DiskKeyValue])
 @pytest.mark.parametrize("method", ["count", "count_nested"])
-def test_query_that_writes_an_attribute_is_refused(store: Any, method: str) -> None:
+def test_query_that_writes_an_attribute_is_noticed(store: Any, method: str) -> None:
     class Counting(store):  # type: ignore[misc]
         def __init__(self) -> None:
             super().__init__()
@@ -183,10 +184,9 @@ def test_query_that_writes_an_attribute_is_refused(store: Any, method: str) -> N
 
     machine = ObjectMachine(Counting)
     run(machine, "put", "a", 1)
-    with pytest.raises(rayraft.BadCall, match="changes the object"):
-        ask(machine, method)
-    assert (machine.instance.obj.reads, machine.instance.obj.stats) == (0, {"reads": 0})
     assert ask(machine, "scan") == [("a", 1)]
+    with pytest.raises(QueryWrites):
+        ask(machine, method)
 
 
 class Explicit(Audited):

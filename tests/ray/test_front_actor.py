@@ -57,7 +57,8 @@ def test_actor_forwards_calls_once_across_its_own_restart(start_shared):
 
         @rayraft.query
         def peek(self):
-            return self.items.pop()
+            self.items[0] = "peeked"
+            return self.items[0]
 
         @rayraft.query
         def read(self):
@@ -78,8 +79,8 @@ def test_actor_forwards_calls_once_across_its_own_restart(start_shared):
     pool = ActorPool([actor, rayraft.as_actor(handle)])
     assert sorted(pool.map(lambda each, item: each.append.remote(item), range(4))) == [401, 402, 403, 404]
 
-    with pytest.raises(rayraft.BadCall, match="the query peek of Journal changes the object"):
-        ray.get(actor.peek.remote())
+    assert ray.get(actor.peek.remote()) == handle.read()[0] == "peeked"
+    assert "so they run as commands: peek" in repr(handle.cluster.status())
     assert ray.get([*actor.ends.remote()]) == [Receipt(0), 404]
 
     assert ray.get(actor.receipts.options(num_returns=2).remote()) == [Receipt(0), Receipt(1)]

@@ -99,9 +99,9 @@ def test_sandbox_serializes_arguments_and_results(sandbox: Sandbox) -> None:
         sandbox.start(Notes, name="other", args=(threading.Lock(),))
 
 
-def test_mutation_made_by_a_query_is_discarded_in_the_sandbox(sandbox: Sandbox) -> None:
+def test_mutation_made_by_a_query_lasts_in_the_sandbox(sandbox: Sandbox) -> None:
     notes = sandbox.start(Notes)
-    assert [notes.count("a"), notes.count("b")] == [(0, 0), (0, 0)]
+    assert [notes.count("a"), notes.count("b")] == [(0, 0), (1, 0)]
 
 
 @pytest.mark.parametrize("check", [Sandbox.restart, Sandbox.close])

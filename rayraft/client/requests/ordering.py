@@ -197,7 +197,7 @@ class QueryOrder:
     def __init__(self) -> None:
         self.scope = object()  # identifies the client in its callers' contexts, without keeping it alive
         self.wakeups: set[Callable[[], None]] = set()  # `ClientThread.wake`, while the client holds calls
-        self.rerouted_commands: list[Packet] = []  # from other shards; all queries wait for them
+        self.rerouted_commands: list[Packet] = []  # from other shards or lanes; all queries wait for them
         self.rerouted_queries: list[Packet] = []  # from other shards; the next command waits for them
 
     def calls_before(self, reads: Reads | None) -> list[Packet]:

@@ -5,6 +5,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from itertools import islice, takewhile
 
 from rayraft.client.config import ClientConfig
 from rayraft.client.endpoints import Endpoints, MeasuredEndpoints
@@ -23,11 +24,13 @@ from rayraft.client.requests.thread import ClientThread
 from rayraft.client.results import Packet, Reply
 from rayraft.client.trace import CommandTrace
 from rayraft.errors import ClientClosed, TooStale
+from rayraft.machine.calls import encoded_names
 from rayraft.machine.pickling.portable import THIS_PYTHON, may_depend_on_version
 from rayraft.machine.streamed_queries import STREAMED_QUERY
 from rayraft.machine.wire.chunks import chunk_has_data, with_chunked_reply_flags
 from rayraft.machine.wire.requests import (
     NEW_SESSION,
+    SEND_AS_COMMANDS_REPLY,
     SHARDED_ONLINE_REPLY,
     Status,
     encode_close_session,
@@ -79,6 +82,7 @@ class RequestSender:
         self._on_wrong_shard, self._on_ray_shutdown = on_wrong_shard, on_ray_shutdown
         self.leader_tracker = LeaderTracker(endpoints, random.Random())
         self.streaming = QueryStreaming()
+        self.writers: set[bytes] = set()  # the `encoded_names` of the queries that must be sent as commands
         self.halted = False  # another shard owns some of the keys, so nothing new is sent
         self.wake_on_every_reply = False
         self._round_trips = endpoints.round_trips if isinstance(endpoints, MeasuredEndpoints) else dict
@@ -385,6 +389,8 @@ class RequestSender:
                     self._on_wrong_shard(lane, sent)
                 case Status.REFUSED if answer == SHARDED_ONLINE_REPLY:
                     self._on_wrong_shard(lane, sent)
+                case Status.REFUSED if isinstance(answer, bytes) and answer.startswith(SEND_AS_COMMANDS_REPLY):
+                    self._send_as_commands(lane, sent, answer.removeprefix(SEND_AS_COMMANDS_REPLY).decode().split())
                 case Status.TOO_STALE:
                     self._on_too_stale(lane, sent)
                 case Status.REFUSED:
@@ -443,6 +449,29 @@ class RequestSender:
             "of the nodes is down"
         )
         self.fail(lane, sent, TooStale(error))
+
+    def _send_as_commands(self, lane: CallLane, sent: SentRequest, writers: list[str]) -> None:
+        """Move a request of queries to the lane of commands, with all later queries, which must see its effect."""
+        self.writers = self.writers.union(*map(encoded_names, writers))  # a new set, as it is read without the lock
+        self._backlog.join_direct_call()
+        lane.close_current_packet()
+        earlier, moved = lane.requeued_from(sent.number)
+        commands = self._backlog.commands
+        # The commands that wait for queries may be waiting for these.
+        free = [*takewhile(lambda packet: packet not in commands.held_commands, commands.queued_packets)]
+        queued = deque([*free, *moved, *islice(commands.queued_packets, len(free), None)])
+        held = commands.held_commands.copy()
+        if earlier:
+            held[moved[0]] = [packet for each in earlier.values() for packet in each.packets]
+        self._query_order.rerouted_commands += moved
+        # One statement, so that Ctrl-C arrives either before or after it.
+        lane.sent_requests, lane.queued_packets, commands.queued_packets, commands.held_commands = (
+            earlier,
+            deque(),
+            queued,
+            held,
+        )
+        self._thread.wake()
 
     def _on_refused(self, lane: CallLane, sent: SentRequest, error: BaseException) -> None:
         """Fail a request that the group refuses to serve. Later calls are still sent, because the reason may pass."""

@@ -133,7 +133,9 @@ def query(
     merge: MergeFunction | None = None,
     when: Guard | None = None,
 ) -> Any:
-    """Mark a read-only method. It sees the latest state, adds no log entry and must not change the object.
+    """Mark a read-only method. It sees the latest state and adds no log entry.
+
+    If it turns out to change the object, it runs as a command from then on.
 
     ``when`` and the routing arguments are the same as for `command`.
     """

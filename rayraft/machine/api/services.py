@@ -51,6 +51,7 @@ class Services:
         "shard",
         "time_zone",
         "timers",
+        "writers",
     )
 
     def __init__(self, rows: RowStore | None = None) -> None:
@@ -68,6 +69,7 @@ class Services:
         self.fences = Fences()
         self.idempotency_keys = IdempotencyKeys()
         self.initial_rows: list[bytes] | None = None  # `initial_row_digests`, if they were stored at bootstrap
+        self.writers: set[tuple[int, str]] = set()  # the queries that change the object, after their class versions
 
     @contextmanager
     def without_owner(self) -> Iterator[None]:
@@ -117,6 +119,7 @@ class Services:
             "clock": self.clock.saved(),
             "time_zone": self.time_zone,
             "generators": self.generators.saved(),
+            "writers": sorted(self.writers),
         }
         used: dict[str, Any] = {name: value for name, value in parts.items() if value}
         if self.initial_rows is not None:
@@ -139,6 +142,7 @@ class Services:
         self.time_zone = used.get("time_zone", "")
         self.generators.restore(used.get("generators", {}))
         self.initial_rows = used.get("initial_rows")
+        self.writers = set(used.get("writers", ()))
         self.argument_classes.restore_from_snapshot(used.get("classes"))
         self.shard = Shard(used.get("shard", {}))
         return saved

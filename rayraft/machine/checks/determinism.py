@@ -27,6 +27,7 @@ from rayraft.errors import BadCall, ClassNotLoadable, CommandFailed, StateDiverg
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.calls import Call, decode_call, decode_results, encode_call, unwrap_result, without_envelopes
+from rayraft.machine.checks.query_check import QueryWrites
 from rayraft.machine.code.class_state import ClassState, class_state_message
 from rayraft.machine.code.classes import local_classes, unpack_class
 from rayraft.machine.hashing.linear import linear_digest
@@ -205,13 +206,13 @@ def check_determinism(
     """Check in your own tests that a class is deterministic, by running ``calls`` in two fresh processes.
 
     Each call is (name, args) or (name, args, kwargs). Raises StateDiverged if the two objects differ, naming the first
-    command after which they do. It is also raised if a query mutates the object, if commands keep
-    state in class attributes, or if saving and restoring a snapshot changes the object. Raises BadCall if a method does
-    not exist or the arguments do not match its signature.
+    command after which they do. It is also raised if commands keep state in class attributes, or if saving and
+    restoring a snapshot changes the object. Raises BadCall if a method does not exist or the arguments do not match its
+    signature.
     """
     marks = marked_methods(machine := unwrap_user_class(machine))
     planned = _parse_calls(machine, marks, calls)
-    commands = {number: encode_call(*call) for number, call in enumerate(planned, 1) if marks[call.method].is_command}
+    commands = {number: encode_call(*call) for number, call in enumerate(planned, 1)}  # a query may run as one too
     entries = [_log_entry_for_call(number, command) for number, command in commands.items()]
     founding = pickle_with_visitor((machine, tuple(args), kwargs or {}))
     build = partial(ObjectMachine, machine, args, kwargs, local_classes(machine, args, kwargs))
@@ -233,7 +234,7 @@ def check_determinism(
         )
     class_state, limit = ClassState(machine), sys.getrecursionlimit()
     try:
-        outcome = _check_in_process(build(), planned)
+        outcome = _check_in_process(build(), commands)
         changed = {name for _, name in class_state.changed_attributes()}
         class_state.restore_attributes({})
         if changed:  # it may only be a cache, so rerun without it and expect the same results and state
@@ -284,22 +285,24 @@ def _apply_command(machine: ObjectMachine, number: int, command: bytes) -> bytes
         ) from error.__cause__
 
 
-def _check_in_process(machine: ObjectMachine, calls: list[Call]) -> tuple[list[bytes], bytes]:
-    """Check that queries mutate nothing and that the object is unchanged by a snapshot round trip.
+def _run_query(machine: ObjectMachine, number: int, query: bytes) -> bytes:
+    """Run a query as a group would: if it changes the object, undo that and apply it as a command."""
+    before = save_to_bytes(machine.save)
+    try:
+        return machine.query(pack_calls([query]))
+    except QueryWrites:
+        if machine.query_check.is_dirty:
+            machine.restore(io.BytesIO(before))
+        return _apply_command(machine, number, query)
+
+
+def _check_in_process(machine: ObjectMachine, commands: dict[int, bytes]) -> tuple[list[bytes], bytes]:
+    """Check that the object is unchanged by a snapshot round trip.
 
     Return the results of the commands and a digest of the state.
     """
-    APPLY_CONTEXT.time, answers = 0, []
-    for number, call in enumerate(calls, 1):
-        encoded = encode_call(*call)
-        if machine.methods[call.method]:
-            answers.append(_apply_command(machine, number, encoded))
-        elif machine.guard is not None and (mutations := machine.guard.mutations_by_query([pack_calls([encoded])])):
-            raise StateDiverged(
-                f"the query {describe_command(encoded)} changed the object ({', '.join(mutations[call.method])}). A "
-                "query runs on only one node, so it must not change anything. Mark it with @rayraft.command, or make "
-                "it work on a copy"
-            )
+    APPLY_CONTEXT.time = 0
+    answers = [_apply_command(machine, number, command) for number, command in commands.items()]
     digest = machine.linear_digest()
     before = machine.linear_digest(TaggedContent(UNTAGGED, omits_images=True))
     machine.restore(io.BytesIO(save_to_bytes(machine.save)))
@@ -321,7 +324,7 @@ def _observe(machine: ObjectMachine, calls: list[Call], *, round_trips: bool) ->
         if machine.methods[call.method]:
             replies = [_apply_command(machine, number, encoded)]
         else:
-            replies = [machine.query(pack_calls([encoded])) for _ in range(QUERY_REPEATS)]
+            replies = [_run_query(machine, number, encoded) for _ in range(QUERY_REPEATS)]
         results = set(map(_result_digest, replies))
         yield {"its result": results.pop() if len(results) == 1 else _VARIES, **machine.attribute_digests()}
 

@@ -41,8 +41,8 @@ class DiskDict(MutableMapping[Key, Value]):
     to 64 MiB. Other keys and values raise TypeError or ValueError.
 
     A value that a command changes in place, as in ``self.seen[url].append(x)``, is stored when the command ends. So is
-    a change through an attribute that refers to the value. A query that writes raises BadCall. Create a DiskDict in
-    ``__init__`` or in a command, not as a class attribute.
+    a change through an attribute that refers to the value. Create a DiskDict in ``__init__`` or in a command, not as a
+    class attribute.
 
     Outside a group, such as in a test of the plain class, the items are in memory.
     """

@@ -188,6 +188,7 @@ class RowStore:
         self.check_write: Callable[..., bool] | None = None
         self.on_write: Callable[[bytes, bytes | None, bytes | None], None] | None = None
         self.on_query_read: Callable[[Any], None] | None = None  # gets each mutable value that a query unpickles
+        self.has_refused_write = False  # a query that has tried one runs again as a command
         self.buffered_bytes = 0
         self.scanned_bytes = 0  # of all pages so far
         self.next_table = 0  # the highest table number so far; the first table gets 1

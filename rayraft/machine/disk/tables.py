@@ -304,10 +304,14 @@ class StoredTable:
     def _store_new(self, row_key: bytes, value: Any) -> None:
         self._store_changes(row_key, value, is_new=True)
 
+    def _refuse_write(self) -> BadCall:
+        self._rows.has_refused_write = True
+        return BadCall(_READ_ONLY_MESSAGE)
+
     def put(self, key: bytes, value: Any) -> None:
         rows, row_key = self._rows, self._prefix + key
         if not rows.is_writable:
-            raise BadCall(_READ_ONLY_MESSAGE)
+            raise self._refuse_write()
         record = encode_record(key, value, self._classes)
         self._write(row_key, record, rows.get(row_key))
         if self.kept:
@@ -320,7 +324,7 @@ class StoredTable:
     def put_many(self, items: dict[bytes, Any]) -> None:
         rows, prefix, classes = self._rows, self._prefix, self._classes
         if not rows.is_writable:
-            raise BadCall(_READ_ONLY_MESSAGE)
+            raise self._refuse_write()
         if not items:
             return
         records = {prefix + key: encode_record(key, value, classes) for key, value in items.items()}
@@ -387,7 +391,7 @@ class StoredTable:
     def _delete(self, row_key: bytes, read: Callable[[bytes, bytes], Any]) -> Any:
         rows = self._rows
         if not rows.is_writable:
-            raise BadCall(_READ_ONLY_MESSAGE)
+            raise self._refuse_write()
         if (old := rows.get(row_key)) is None:
             return MISSING
         value = read(row_key, old)
@@ -422,7 +426,7 @@ class StoredTable:
 
     def cleared(self) -> SortedTable:
         if not self._rows.is_writable:
-            raise BadCall(_READ_ONLY_MESSAGE)
+            raise self._refuse_write()
         opened = self._rows.open_values
         for row_key in [row_key for row_key in opened if row_key.startswith(self._prefix)]:
             del opened[row_key]

@@ -326,6 +326,13 @@ SHARDED_ONLINE_REPLY = reply(
     b"Upgrade rayraft in this process and connect again. Commands that were sent before the first rejected one may "
     b"have taken effect",
 )
+# Tells a client to send its queries as commands. The names of those that change the object follow, with spaces between
+# them. A client of protocol 17 raises the error. Clients compare the bytes, so they must not change.
+SEND_AS_COMMANDS_REPLY = reply(
+    Status.REFUSED,
+    b"BadCall: a query changes the object, so it must run as a command, and this client's version of rayraft cannot "
+    b"send it as one. The call had no effect. Upgrade rayraft in this process, or use @rayraft.command for: ",
+)
 
 
 def not_leader_reply(leader: int, term: int) -> bytes:

@@ -169,6 +169,11 @@ class GroupStatus:
         return None if self.leader is None else self._replica_reports[self.leader].keys
 
     @property
+    def writing_queries(self) -> list[str]:
+        """The queries that run as commands, because they have been found to change the object."""
+        return sorted({name for replica in self._replica_reports.values() for name in replica.writing_queries})
+
+    @property
     def reshard(self) -> dict[str, Any] | None:
         """The fields of the object's latest reshard by JSON key, if this is its first shard and it has had one."""
         if (request := reshard_request(self.reports.values())) is None:
@@ -239,6 +244,8 @@ class GroupStatus:
         texts = [f"node {node}: {report.memory_warning}" for node, report in reports if report.memory_warning]
         if self.leader is not None:
             texts += [text for _, text in self._replica_reports[self.leader].warnings]
+        if self.writing_queries:
+            texts.append(f"these queries change the object, so they run as commands: {', '.join(self.writing_queries)}")
         return [prefix + text for text in texts]
 
     def _describe_divergence(self) -> list[tuple[list[int], str]]:

@@ -16,7 +16,6 @@ from dataclasses import dataclass, field, replace
 import msgspec
 
 from rayraft.machine.checks.determinism import Evidence
-from rayraft.machine.checks.query_guard import CHECKS_AFTER_DIVERGENCE
 from rayraft.machine.hashing.graph import DIGEST_SIZE
 from rayraft.machine.hashing.tags import ENUMS_TAG, HAS_ENUMS, HAS_IMAGES, UNTAGGED
 from rayraft.machine.protocol import StateMachine
@@ -45,7 +44,6 @@ CHECK_INTERVAL_SECONDS = 60.0  # seconds between comparisons while the state kee
 MAX_DIGEST_TIME_SHARE = 0.002  # maximum fraction of a node's time spent on digests triggered by that interval
 # Maximum fraction of its time that a leader with no headroom to fork pauses for digests triggered by entry count.
 MAX_PAUSED_TIME_SHARE = 0.1
-MUTATING_QUERY_SEARCH_ID = 0  # a pseudo-index that identifies the search for queries that modify the state
 _NO_DIGEST = b""  # in a report or a result
 
 
@@ -119,7 +117,7 @@ class DivergenceCheck:
         self._send = send
         self._halt = halt
         self.digester = digester
-        self._digested_index = 0  # the digest point that ``digester`` works on, or `MUTATING_QUERY_SEARCH_ID`
+        self._digested_index = 0  # the digest point that ``digester`` works on
         self._on_divergence = on_divergence
         self._interval_entries = config.digest_entries  # entries between digest points; 0 disables them
         snapshot_index = store.snapshot().index
@@ -265,10 +263,11 @@ class DivergenceCheck:
         start_at = self._comparison.digest_start_at
         if start_at is None:  # no digest is waiting to start
             return
-        if self._raft.now < start_at and not self._raft.is_leader:
+        if (self._raft.now < start_at and not self._raft.is_leader) or self._machine.queries.query_check.is_dirty:
             return
         self._lift_apply_limit()  # a child has its own copy of the state, and a thread sets a new limit
         self._digested_index = self.latest_digest_index
+        self._machine.queries.query_check.on_digest()
         pauses_before = self._apply_pause.pause_count
         tag = self._machine.comparison_tag
         results = self._machine.observer.results.latest
@@ -297,9 +296,6 @@ class DivergenceCheck:
             result = _NO_DIGEST
         if result is None:  # nothing has finished
             return
-        if self._digested_index == MUTATING_QUERY_SEARCH_ID:
-            self._on_mutating_query_search_done(result)
-            return
         if result != _NO_DIGEST:
             self._counters.digests += 1
         comparison = self._comparison
@@ -318,15 +314,6 @@ class DivergenceCheck:
             verdict_index, verdict = comparison.early_verdict
             comparison.early_verdict = None
             self._evaluate_verdict(verdict_index, verdict)
-
-    def _on_mutating_query_search_done(self, result: bytes) -> None:
-        """Blame the divergence on the queries that were found to modify the state, if any were."""
-        guard = self._machine.queries.guard
-        if not result or guard is None:
-            return
-        cause = guard.flag_mutating_queries(result)
-        if cause and self._health.divergence is not None:
-            self._health.divergence = replace(self._health.divergence, culprit=cause, by_query=True)
 
     def _evaluate_verdict(self, index: int, verdict: Verdict) -> None:
         """Compare this node's digest with the ``verdict`` logged at ``index``, and halt if its state is incorrect."""
@@ -352,15 +339,15 @@ class DivergenceCheck:
             if index <= self._replay_check.stored_index and not self._refuse_replay(own_digest, majority_digest):
                 return
 
-        query_guard = self._machine.queries.guard
-        if (is_outvoted or suspects) and query_guard is not None:  # a query may have modified the state
-            query_guard.check_upcoming_calls(CHECKS_AFTER_DIVERGENCE)
         if is_outvoted:
             self._health.divergence = Divergence(verdict.index, tuple(sorted({*suspects, node})), by_majority=True)
             self._halt(HaltReason.REFUSED if self._health.replay_refusal else HaltReason.DIVERGED, index)
             self._investigate_divergence(self._health.divergence)
+            self._blame_unchecked_queries()
         elif suspects:
             self._record_suspects(verdict.index, suspects, by_majority=majority_digest is not None)
+            if majority_digest is None and own_digest is not None and self._blame_unchecked_queries():
+                self._machine.queries.query_check.is_dirty = True  # no majority has a state to send, but the log does
         elif majority_digest is not None and was_healthy:
             self._record_agreement(verdict)
 
@@ -368,7 +355,16 @@ class DivergenceCheck:
             # The omitted nodes may make a majority impossible, so it is enough that no comparable node disagrees.
             is_undisputed = omits_nodes and distinct_digests <= {own_digest}
             if own_digest == majority_digest or is_undisputed:
+                self._machine.queries.query_check.on_states_agree()
                 self.verified_index = max(self.verified_index, verdict.index)
+
+    def _blame_unchecked_queries(self) -> bool:
+        """Make commands of the queries that may have changed this node's state. Return whether there are any."""
+        names = self._machine.queries.query_check.on_state_differs()
+        if names and self._health.divergence is not None:
+            cause = f"a query may have changed the object, so these now run as commands: {', '.join(names)}"
+            self._health.divergence = replace(self._health.divergence, culprit=cause, by_query=True)
+        return bool(names)
 
     def _refuse_replay(self, own_digest: bytes, logged_digest: bytes) -> bool:
         """Record a refusal, unless the difference between these digests is tolerated. Return whether there is one."""
@@ -412,12 +408,6 @@ class DivergenceCheck:
             comparison.digests[self._raft.id] = None
             comparison.early_verdict = None
         self.verified_index = max(self.verified_index, index)
-        query_guard = self._machine.queries.guard
-        halt = self._health.halted
-        if halt is not None and not halt.is_for_results and query_guard is not None:
-            # Find out whether a query caused the halt. The search modifies the state, so only a child may run it.
-            self._digested_index = MUTATING_QUERY_SEARCH_ID
-            self.digester.start(query_guard.find_mutating_queries, pause=None)
         self.has_work = True
 
     # --- finding the cause --------------------------------------------------------------------------------------------

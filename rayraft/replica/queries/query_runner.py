@@ -16,8 +16,9 @@ from typing import Any, BinaryIO, NamedTuple, cast
 
 import msgspec
 
-from rayraft.errors import QueryAborted
-from rayraft.machine.calls import Raised, decode_call_view, decode_msgpack_call, encode_results
+from rayraft.errors import BadCall, QueryAborted
+from rayraft.machine.calls import Raised, decode_call_view, decode_msgpack_call, encode_node_error, encode_results
+from rayraft.machine.checks.query_check import QueryWrites
 from rayraft.machine.pickling.random_generators import reseed_global_generators
 from rayraft.machine.protocol import StateMachine
 from rayraft.machine.sharding.attributes.commands import RESHARD_QUERIES
@@ -40,7 +41,15 @@ from rayraft.machine.wire.large_results import (
     can_write_by_reference,
     write_results,
 )
-from rayraft.machine.wire.requests import Status, pack_calls, reply, unpack_calls, view_calls
+from rayraft.machine.wire.requests import (
+    RECOVERY_RULES,
+    SEND_AS_COMMANDS_REPLY,
+    Status,
+    pack_calls,
+    reply,
+    unpack_calls,
+    view_calls,
+)
 from rayraft.raft.raft import Raft
 from rayraft.replica.admission import ReplyCallback
 from rayraft.replica.clock import TurnClock
@@ -62,6 +71,10 @@ MAX_FOLLOWER_STALL_SECONDS = 60.0  # replaces `MAX_QUERY_PAUSE_SECONDS` on a fol
 TRUST_FAST_METHOD_SECONDS = 10.0  # how long a method that was fast in a forked child is not suspected again
 POLL_SECONDS = 0.005
 CHUNK_SECONDS = 0.1  # a chunk grows only if it would cross the network in this time
+OLD_NODES_MESSAGE = (
+    "a query changes the object, so it must run as a command, and a node's version of rayraft cannot run it as one. "
+    "The call had no effect. Upgrade all nodes with `rayraft restart NAME`, or use @rayraft.command for: "
+)
 _OK_REPLY = reply(Status.OK)
 _LENGTH_PREFIX = struct.Struct(">I")
 
@@ -98,6 +111,7 @@ class SegmentReport(msgspec.Struct, array_like=True):
     calls: int  # the calls whose results it has written
     is_last: bool
     seconds: float | None  # how long the calls took; None if they had already run
+    writers: list[str] | None = None  # those of a `QueryWrites`, which takes the place of the results
 
 
 @dataclass(slots=True, eq=False)
@@ -157,12 +171,15 @@ class QueryRunner:
         health: StateHealth,
         pause: ApplyPause,
         stalls: QueryStalls,
+        shared_rules: Callable[[], int],
         *,
         forks: bool,
     ) -> None:
         """Without ``forks``, a large reply is written while the node pauses."""
         self._raft, self._machine, self._clock = raft, machine, clock
         self._health, self._apply_pause, self._stalls, self._may_fork = health, pause, stalls, forks
+        self._shared_rules = shared_rules
+        self._query_check = machine.queries.query_check
         self._standby = Standby(INLINE_QUERY_TIME_FRACTION * raft.config.election_timeout)
         self.run_event_loop: TakeOver | None = None  # set by the loop's owner; without it, a slow query blocks the node
         self._running: RunningQuery | None = None
@@ -212,6 +229,8 @@ class QueryRunner:
             self._turn_start, self._query_seconds_this_turn = self._clock.turn_start, 0.0
         if self._apply_pause.readers or (self._may_fork and self._query_seconds_this_turn > self._standby.time_limit):
             return None
+        if self._query_check.is_dirty:
+            return None
         began = self._clock.read()
         response = self._try_inline(job, may_pause=may_pause)
         self._query_seconds_this_turn += self._clock.read() - began
@@ -223,6 +242,7 @@ class QueryRunner:
         if isinstance(question, bytes):
             return question
         queries, results, applied = self._machine.queries, None, self._raft.log.applied
+        arguments = question.packet, ResultSizeBudget(), question.reply_prefix_and_suffix is not None
         try:
             # Searching the bytes is far cheaper than decoding each call.
             if (
@@ -235,9 +255,11 @@ class QueryRunner:
                 queries.decode_packet_calls(question.packet)
             elif self.run_event_loop is not None:
                 take_over = partial(self._take_over, job, question, threading.get_ident())
-                return question.reply(self._standby.run(take_over, queries.query, question.packet, ResultSizeBudget()))
+                return question.reply(self._standby.run(take_over, queries.query, *arguments))
             else:
-                return question.reply(queries.query(question.packet, ResultSizeBudget()))
+                return question.reply(queries.query(*arguments))
+        except QueryWrites as writes:
+            return self._send_as_commands(writes.writers)
         except Elsewhere:
             return reply(question.wrong_shard_status)
         except msgspec.DecodeError as error:
@@ -254,6 +276,13 @@ class QueryRunner:
             self._close_spool(job)
             return _aborted_query_reply(question, str(error))
         return None
+
+    def _send_as_commands(self, writers: list[str]) -> bytes:
+        """Return the reply to a packet that has changed the object, or would."""
+        names = " ".join(writers)
+        if self._raft.is_leader and self._shared_rules() < RECOVERY_RULES:
+            return reply(Status.REFUSED, encode_node_error(BadCall(OLD_NODES_MESSAGE + names)))
+        return SEND_AS_COMMANDS_REPLY + names.encode()
 
     def _may_be_slow(self, job: DeferredQuery) -> bool:
         if not self._slow_methods.isdisjoint(job.method_names) or self._stalls.has_stalled_a_peer(job.method_names):
@@ -329,7 +358,10 @@ class QueryRunner:
                         reseed_global_generators(self._machine.description.cls)
                     began = time.monotonic()
                     budget = ResultSizeBudget() if job.fetched_in_chunks else None
-                    results = queries.query_results(pack_calls(calls), budget)
+                    try:
+                        results = queries.query_results(pack_calls(calls), budget, envelope is not None)
+                    except QueryWrites as writes:
+                        return msgspec.msgpack.encode(SegmentReport(0, True, None, writes.writers))
                     seconds = time.monotonic() - began
             if envelope is not None:
                 prefix, suffix = envelope
@@ -456,7 +488,11 @@ class QueryRunner:
             elif (report := spool.poll()) is not None:
                 job.segment = msgspec.msgpack.decode(report, type=SegmentReport)
                 self._record_method_speed(job.method_names, job.segment.seconds)
-                if not job.fetched_in_chunks:
+                if job.segment.writers is not None:
+                    self._query_check.add_writers(job.segment.writers)  # a forked child may have found them
+                    job.reply = self._send_as_commands(job.segment.writers)
+                    self._close_spool(job)
+                elif not job.fetched_in_chunks:
                     spool.read_in_thread(_OK_REPLY)
         except ChildFailed as error:
             self._machine.raise_fault()

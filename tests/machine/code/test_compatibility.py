@@ -13,7 +13,7 @@ from typing import Any
 import cloudpickle
 import pytest
 
-from rayraft.errors import BadCall, UpgradeFailed
+from rayraft.errors import UpgradeFailed
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.code import canonical, compatibility, former_names
@@ -22,9 +22,10 @@ from rayraft.machine.code.modules import uninstall_overlay
 from rayraft.machine.code.successors import changed_classes, find_successors
 from rayraft.machine.disk.disk_dict import stored_table_of
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
+from rayraft.machine.pickling.recursion import dump_object
 from rayraft.machine.wire.requests import LATEST_RULES, pack_calls
 from rayraft.ray.startup.initial_class import NodeMachine
-from tests.machine.support import ask, run, saved
+from tests.machine.support import run, saved
 
 IMPORTS = "import dataclasses, enum, typing, rayraft\n"
 STORE = """
@@ -455,13 +456,10 @@ class Store:
     @rayraft.command
     def enable(self):
         self.reads.append(0)
-    @rayraft.query
-    def mutate(self):
-        self.reads.append(1)
 """
 
 
-def test_rolling_back_a_mutating_query_after_an_upgrade_leaves_the_state_digest_unchanged(group: Deployment) -> None:
+def test_undoing_a_guard_after_an_upgrade_leaves_the_state_digest_unchanged(group: Deployment) -> None:
     group.run_script(CACHING.format(""))
     group.start()
     group.run_script(CACHING.format("    def __setstate__(self, state):\n        vars(self).update(state, retries=0)"))
@@ -470,8 +468,7 @@ def test_rolling_back_a_mutating_query_after_an_upgrade_leaves_the_state_digest_
     with group.on_node():
         run(machine, "enable")
         digest = machine.digest()
-        with pytest.raises(BadCall, match="changes the object"):
-            ask(machine, "mutate")
+        machine.instance.undo_guard(dump_object(machine.instance.obj))
         assert machine.digest() == digest
     group.restart()
 

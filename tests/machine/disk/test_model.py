@@ -14,9 +14,10 @@ from hypothesis import strategies as st
 
 import rayraft
 from rayraft import DiskDict
-from rayraft.errors import BadCall, DiskFailed, StorageError
+from rayraft.errors import DiskFailed, StorageError
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.calls import decode_results, encode_call, unwrap_result
+from rayraft.machine.checks.query_check import QueryWrites
 from rayraft.machine.disk import references, rows, tables, values
 from rayraft.machine.disk.rows import RowStore
 from rayraft.machine.disk.tables import StoredTable
@@ -166,6 +167,14 @@ class Interpreter:
         return [(len(d), list(d.items())) for d in self.dicts]
 
 
+def query_and_forget(machine: ObjectMachine, packet: bytes) -> None:
+    """Run a query that may write, and let its next call run as a query again."""
+    with suppress(QueryWrites):
+        machine.query(packet)
+    machine.query_check.found.clear()
+    machine.query_check.is_dirty = False
+
+
 def random_program(dice: random.Random) -> list[Operation]:
     def value() -> Any:
         return dice.choice([1, None, "text", b"x" * 600, [], [1], {"inner": [], "set": {"a", "b"}}, (1, 2)])
@@ -209,10 +218,9 @@ def check_history(seed: int, new_engine: Callable[[], Any]) -> None:
             for machine in (restarting, steady):
                 run(machine, "later", program)
                 machine.apply(pack_calls([machine.timer_calls.encode(max(machine.services.timers.pending_calls))]))
-        elif event == 1:  # replacing an item of a list is a mutation for the query guard, not for the rows
+        elif event == 1:  # replacing an item of a list is a mutation of the object, not of the rows
             operations = [each for each in program if each[0] not in ("replace", "copy", "copy, then change")]
-            with suppress(rayraft.BadCall):  # for a change in place
-                ask(restarting, "in_query", operations)
+            query_and_forget(restarting, pack_calls([encode_call("in_query", (operations,), {})]))
         elif event == 2:
             restarting = restarted(restarting, Interpreter)
         for machine in (restarting, steady):
@@ -274,7 +282,7 @@ def check_faults(seed: int) -> None:
         method = dice.choice(("plain", "atomic", "stubborn", "in_query"))
         packet = pack_calls([encode_call(method, (random_program(dice),), {})])
         try:
-            (machine.query if method == "in_query" else machine.apply)(packet)
+            query_and_forget(machine, packet) if method == "in_query" else machine.apply(packet)
         except DiskFailed:
             break
         assert engine.operations_left >= 0, "a result has left the node after a fault"
@@ -314,7 +322,7 @@ def test_disk_fault_check_detects_a_planted_swallowed_error(monkeypatch: pytest.
 
 
 @pytest.mark.parametrize("name", ["set", "update", "del", "pop first", "clear", "move"])
-def test_query_cannot_write_to_a_disk_dict(name: str) -> None:
+def test_query_that_writes_to_a_disk_dict_is_sent_back_without_effect(name: str) -> None:
     class Careless(Interpreter):
         @rayraft.query
         def write(self) -> None:
@@ -322,7 +330,7 @@ def test_query_cannot_write_to_a_disk_dict(name: str) -> None:
 
     machine = ObjectMachine(Careless)
     run(machine, "plain", [("set", 0, "a", None, [])])
-    with pytest.raises(BadCall, match="a query cannot change a DiskDict"):
+    with pytest.raises(QueryWrites):
         ask(machine, "write")
     assert ask(machine, "content") == [(1, [("a", [])]), (0, [])]
 

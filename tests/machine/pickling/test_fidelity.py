@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
-from rayraft.errors import BadCall, ClassNotLoadable, StateDiverged
-from rayraft.machine.api.decorators import command, query
+from rayraft.errors import ClassNotLoadable, StateDiverged
+from rayraft.machine.api.decorators import command
 from rayraft.machine.checks import determinism
 from rayraft.machine.code.classes import pack_class
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.pickling.recursion import dump_object, dumps, use_compact_pickle_memo
 from rayraft.machine.pickling.unpickling import load_object
-from tests.machine.support import ask, restored, run, saved
+from tests.machine.support import restored, run, saved
 
 MISSING = object()
 
@@ -131,10 +131,6 @@ class Whole:
         self.bump()
         raise KeyError
 
-    @query
-    def mutate(self) -> None:
-        self.bump()
-
 
 class WithHook(Whole):
     def __setstate__(self, state: Any) -> None:
@@ -155,8 +151,6 @@ def test_identities_survive_snapshots_and_rollbacks(cls: type) -> None:
     assert run(machine, "check") == 1
     with pytest.raises(KeyError):
         run(machine, "fail")
-    with pytest.raises(BadCall, match="changes the object"):
-        ask(machine, "mutate")
     assert run(machine, "check") == 2
 
 

@@ -67,13 +67,13 @@ class Holder(Journal):
         self.lock, self.held = threading.Lock(), {"a": make()}
 
 
-def test_locks_survive_a_rollback_a_mutating_query_an_upgrade_and_a_snapshot() -> None:
+def test_locks_survive_a_rollback_an_upgrade_and_a_snapshot() -> None:
     machine = ObjectMachine(Shop)
     run(machine, "order", "a")
     before = machine.digest()
     with pytest.raises(ZeroDivisionError):
         run(machine, "order", "a", 0)
-    assert (ask(machine, "orders", "missing"), machine.digest()) == (0, before)
+    assert machine.digest() == before
     machine.upgrades.dry_run(machine.upgrades.pickled_state(), pack_class(NewShop))
     run(machine, UPGRADE_COMMAND, 0, pack_class(NewShop))
     copy = restored(Shop, saved(machine))

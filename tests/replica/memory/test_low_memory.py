@@ -17,7 +17,6 @@ from rayraft.machine.pickling import recursion
 from rayraft.machine.wire.requests import Consistency
 from rayraft.raft.types import NodeId, SnapshotMeta
 from rayraft.replica import Replica
-from rayraft.replica.faults.health import HaltReason
 from rayraft.replica.memory import forked
 from rayraft.replica.memory.pausing import StateReaderThread
 from rayraft.replica.memory.state_reader import StateReader
@@ -187,17 +186,6 @@ def test_snapshot_whose_fork_aborted_is_retried_automatically(monkeypatch: pytes
     vars(saver)["poll"] = give_up
     leader.compaction.request_snapshot()
     group.until(lambda: leader.status().snapshot)
-
-
-def test_search_for_queries_that_mutate_state_is_skipped_without_enough_memory_to_fork() -> None:
-    group, searches = Cramped(Tally), list[None]()
-    node = group.elect()
-    node.machine.queries.guard.find_mutating_queries = lambda: searches.append(None) or b""  # type: ignore
-    node.halt(HaltReason.DIVERGED, node.raft.log.applied)
-    node.on_state_replaced(node.raft.log.applied)
-    group.rest()
-    assert not searches
-    assert not node.apply_pause.pause_count
 
 
 def test_leader_transfers_leadership_before_retrying_a_hung_snapshot_even_of_small_state(

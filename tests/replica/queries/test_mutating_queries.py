@@ -1,4 +1,4 @@
-"""A query changes the object of the node that answers it. The change is undone, and the query is named."""
+"""A query changes the object of the node that answers it. The change is undone, and the group learns the fact."""
 
 from collections import defaultdict
 from typing import Any
@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 
 from rayraft.machine.api.decorators import command, query
-from rayraft.machine.checks import query_guard
-from rayraft.machine.wire.requests import Consistency
+from rayraft.machine.checks import query_check
+from rayraft.machine.wire.requests import SEND_AS_COMMANDS_REPLY, Consistency
 from rayraft.replica import Replica
 from tests.replica.support import Caller, Group, ask, compare, healthy, result_of
 
@@ -34,6 +34,8 @@ def votes(group: Group, replica: Replica, place: str, name: str) -> Any:
 @pytest.fixture
 def group() -> Group:
     group = Group(Votes, digest_entries=1000)
+    for replica in group.replicas.values():
+        replica.log_time.start()
     caller = Caller(group, group.elect())
     for _ in range(3):
         caller.run(group.elect(), "vote", "here", "ann")
@@ -44,31 +46,48 @@ def rebuilt(group: Group) -> int:
     return sum(replica.counters.rebuilt for replica in group.replicas.values())
 
 
-def test_query_that_adds_defaultdict_keys_causes_no_divergence(group: Group) -> None:
+def writers(group: Group) -> set[tuple[str, ...]]:
+    return {replica.status().writing_queries for replica in group.replicas.values()}
+
+
+@pytest.mark.parametrize("is_on_leader", [True, False])
+def test_change_is_undone_and_every_node_learns_to_redirect_the_query(group: Group, is_on_leader: bool) -> None:
     leader = group.elect()
-    for number in range(5):
-        assert votes(group, leader, f"nowhere {number}", "bob") == 0
-        compare(group)
-        group.rest()
+    replica = next(each for each in group.replicas.values() if (each is leader) == is_on_leader)
+    answers = ask(replica, "votes_for", "here", "bob", reads=Consistency.FOLLOWER)
+    group.until(lambda: answers and writers(group) == {("votes_for",)})
+    assert answers == [SEND_AS_COMMANDS_REPLY + b"votes_for"]
+    assert replica.machine.services.owner.counts == {"here": {"ann": 3}}
+    assert Caller(group, leader).run(leader, "votes_for", "here", "carl") == 0
+    compare(group)
+    group.rest()
     assert healthy(group)
     assert (group.elect(), rebuilt(group)) == (leader, 0)
+    for each in group.replicas.values():
+        assert each.machine.services.owner.counts == {"here": {"ann": 3, "carl": 0}}
 
 
-def test_query_that_silently_mutates_state_is_reported_as_the_cause_of_the_divergence(group: Group) -> None:
+def test_group_with_an_older_node_refuses_the_query(group: Group) -> None:
     leader = group.elect()
-    for _ in range(query_guard.INITIAL_FULLY_CHECKED_CALLS + 1):
+    leader.raft.rules = 5
+    answers = ask(leader, "votes_for", "here", "bob")
+    group.until(lambda: answers)
+    group.rest()
+    assert b"Upgrade all nodes" in answers[0]
+    assert leader.machine.services.owner.counts == {"here": {"ann": 3}}
+    assert not leader.machine.services.writers
+
+
+def test_divergence_makes_commands_of_the_queries_that_were_not_checked(
+    group: Group, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("CHEAP_BYTES", "CHEAP_CPU_SECONDS", "BURST_SECONDS"):
+        monkeypatch.setattr(query_check, name, -1e9)
+    leader = group.elect()
+    for _ in range(query_check.FIRST_CHECKS):
         assert votes(group, leader, "here", "ann") == 3
-    votes(group, leader, "here", "bob")  # deep inside, and the first calls were good
+    assert votes(group, leader, "here", "bob") == 0  # deep inside, and the first calls were good
     compare(group)
-    group.until(lambda: rebuilt(group) == 1 and healthy(group))
-    group.until(lambda: leader.status().divergence.culprit)
+    group.until(lambda: rebuilt(group) == 1 and healthy(group) and writers(group) == {("votes_for",)})
     leader.divergence_check.record_cause("no command was found")
-    told = str(leader.status().divergence)
-    assert "the query votes_for of Votes changes the object (counts)" in told
-    assert "A command must" not in told
-    for replica in group.replicas.values():  # neither there nor anywhere else
-        for name in ("bob", "carl", "dora"):
-            assert votes(group, replica, "here", name) == 0
-            compare(group)
-            group.rest()
-    assert rebuilt(group) == 1
+    assert str(leader.status().divergence).endswith("these now run as commands: votes_for")

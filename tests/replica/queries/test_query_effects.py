@@ -1,4 +1,4 @@
-"""What a query sees of the clock and of random generators, and what its caller hears about an undone change."""
+"""What a query sees of the clock and of random generators, and what becomes of its change."""
 
 import os
 import random
@@ -18,7 +18,6 @@ GLOBAL_GENERATOR = np.random.default_rng(1)
 class Reader:
     def __init__(self) -> None:
         self.position = 0
-        self.rng = random.Random(1)
 
     @rayraft.command
     def stamp(self) -> float:
@@ -35,7 +34,7 @@ class Reader:
 
     @rayraft.query
     def sample(self) -> Any:
-        return os.getpid(), np.random.random(), random.random(), GLOBAL_GENERATOR.random(), self.rng.random()
+        return os.getpid(), np.random.random(), random.random(), GLOBAL_GENERATOR.random()
 
 
 def test_forked_queries_draw_different_numbers() -> None:
@@ -43,15 +42,14 @@ def test_forked_queries_draw_different_numbers() -> None:
     for _ in range(2):
         with forking(Reader, slow="sample") as (_, reader):
             drawn += reader.sample()
-    assert len({os.getpid(), *drawn}) == 11
+    assert len({os.getpid(), *drawn}) == 9
 
 
 @pytest.mark.parametrize("slow", ["", "advance"])
-def test_query_that_writes_is_refused(slow: str) -> None:
-    with forking(Reader, slow=slow) as (_, reader):
-        for _ in range(2):
-            with pytest.raises(rayraft.BadCall, match=r"the query advance of Reader changes the object \(position\)"):
-                reader.advance()
+def test_query_that_writes_runs_as_a_command(slow: str) -> None:
+    with forking(Reader, slow=slow) as (group, reader):
+        group.do(group.replica.log_time.start)
+        assert [reader.advance() for _ in range(3)] == [1, 2, 3]
 
 
 def read_clock(group: Group, node: int) -> Any:

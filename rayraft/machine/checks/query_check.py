@@ -1,0 +1,269 @@
+"""Notice a query that changes the object. Such a *writer* runs as a command from then on.
+
+A query runs on one node, directly on the object, because a copy would cost more than most queries. So the node compares
+the object's pickle before and after. A false alarm only makes a method a command, which is right whatever it does.
+"""
+
+import io
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable
+from typing import Any, BinaryIO, cast
+
+from rayraft.machine.checks.shallow import ShallowSnapshot, take_shallow_snapshot
+from rayraft.machine.hashing.attributes import AttributeHasher
+from rayraft.machine.instance import Instance
+from rayraft.machine.pickling.fidelity.reducer import Reduce
+from rayraft.machine.pickling.recursion import dump, dump_object
+from rayraft.machine.pickling.state import object_state, saved_attributes
+
+RECORD_WRITERS = "__rayraft_writers__"  # the command that adds to `Services.writers`
+MAX_PICKLE_BYTES = 8 << 20  # of a larger state, only the small attributes are compared
+# Every packet is checked if the pickle is this small or this quick.
+CHEAP_BYTES = 4 << 10
+CHEAP_CPU_SECONDS = 0.0005
+MAX_TIME_SHARE = 0.02  # for checks that are not cheap
+BURST_SECONDS = 0.1  # how far they may run ahead of that share
+FIRST_CHECKS = 3  # of each query, which may run ahead by `FIRST_BURST_SECONDS`
+FIRST_BURST_SECONDS = 2.0
+MAX_DISK_VALUES = 16  # that are compared in one check
+_NO_METHOD = ""  # stands for guards
+
+type Fingerprint = bytes | dict[str, bytes | None]  # a pickle, or a digest of each attribute that is small enough
+
+
+class QueryWrites(BaseException):
+    """Ends a packet of queries, whose calls must be sent as commands.
+
+    ``writers`` is empty if it is unknown which call has changed the object.
+    """
+
+    def __init__(self, writers: Iterable[str]) -> None:
+        self.writers = sorted(writers)
+
+
+class QueryCheck:
+    """Checks the queries and guards of a user's class.
+
+    A *span* is a run of calls between two comparisons. It is a whole packet, unless that has a method with checks left:
+    such a method has spans of its own, so that a change can be traced to it.
+
+    1. No result of a span that is seen to change the object is served.
+    2. While ``is_dirty``, the object differs from the log. Nothing may use it until the node has rebuilt it.
+    3. A span without a comparison of pickles still notices attributes that were replaced or resized. Its methods are
+       remembered until the replicas' digests agree.
+    """
+
+    def __init__(self, instance: Instance) -> None:
+        self._instance = instance
+        self.is_dirty = False
+        self.found: set[tuple[int, str]] = set()  # the writers that this node has seen, with their class versions
+        self._unchecked: set[str] = set()  # since the last digest
+        self._unchecked_before_digest: set[str] = set()
+        self._check_counts = Counter[tuple[int, str]]()
+        self._has_deep_guard = False  # a guard has changed more than a shallow snapshot can restore
+        self._hasher = AttributeHasher()
+        self._is_cheap = True
+        self._paid_until = 0.0  # when the time spent on checks is within `MAX_TIME_SHARE` again
+        self._fingerprint: Fingerprint | None = None  # of the present state
+
+        # The current span.
+        self._span: set[str] = set()
+        self._is_span_exclusive = False
+        self._shallow: ShallowSnapshot | None = None
+        self._disk_values: list[tuple[Any, bytes | None]] = []
+
+    def invalidate(self) -> None:
+        """Call this before the object changes in any other way than by a query."""
+        self._fingerprint = None
+
+    # --- writers ------------------------------------------------------------------------------------------------------
+
+    def writers(self) -> list[str]:
+        """Return the queries of the current class that this node knows to change the object."""
+        known = self.found | self._instance.services.writers
+        return sorted(name for version, name in known if version == self._instance.version)
+
+    def unrecorded_writers(self) -> list[tuple[int, str]]:
+        """Return the arguments for `RECORD_WRITERS`."""
+        unrecorded = self.found - self._instance.services.writers
+        return sorted(each for each in unrecorded if each[0] == self._instance.version)
+
+    def add_writers(self, names: Iterable[str]) -> None:
+        self.found.update((self._instance.version, name) for name in names)
+
+    def on_digest(self) -> None:
+        self._unchecked_before_digest |= self._unchecked
+        self._unchecked = set()
+
+    def on_states_agree(self) -> None:
+        self._unchecked_before_digest.clear()
+
+    def on_state_differs(self) -> list[str]:
+        """Blame a divergence of this node on the queries that it has not checked in full, and return them."""
+        names = sorted(self._unchecked_before_digest)
+        self._unchecked_before_digest.clear()
+        self.add_writers(names)
+        return names
+
+    # --- queries ------------------------------------------------------------------------------------------------------
+
+    def run_queries(self, run: Callable[[], list[Any]]) -> list[Any]:
+        """Run a packet whose calls go through `call`. Raise QueryWrites."""
+        try:
+            return run()
+        finally:
+            if self._span:
+                self._end_span()
+
+    def call(self, name: str, query: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if name not in self._span:
+            self._admit(name)
+        return query(*args, **kwargs)
+
+    def _admit(self, name: str) -> None:
+        if _NO_METHOD in self._span:
+            return
+        key = self._instance.version, name
+        if key in self.found or key in self._instance.services.writers:
+            raise QueryWrites([name])
+        has_checks_left = self._check_counts[key] < FIRST_CHECKS
+        if self._span and (has_checks_left or self._is_span_exclusive):
+            self._end_span()
+        if not self._span:
+            self._begin_span(key)
+            self._instance.rows.on_query_read = self._watch_disk_value
+            self._instance.rows.has_refused_write = False
+        self._span.add(name)
+
+    def _begin_span(self, key: tuple[int, str]) -> None:
+        self._is_span_exclusive = self._check_counts[key] < FIRST_CHECKS
+        burst = BURST_SECONDS
+        if self._is_span_exclusive:
+            self._check_counts[key] += 1
+            burst = FIRST_BURST_SECONDS
+        if not self._is_cheap and (self._paid_until - time.monotonic()) * MAX_TIME_SHARE > burst:
+            self._fingerprint = None
+        elif self._fingerprint is None:
+            self._fingerprint = self._take_fingerprint()
+        self._shallow = None if type(self._fingerprint) is bytes else take_shallow_snapshot(self._attributes)
+
+    def _end_span(self) -> None:
+        names, self._span = self._span, set()
+        disk_values, self._disk_values = self._disk_values, []
+        self._instance.rows.on_query_read = None
+        is_thorough = type(self._fingerprint) is bytes
+        if self._has_changed(self._shallow):
+            self.is_dirty = True
+        elif not self._has_written_to_disk(disk_values):
+            if not is_thorough:
+                self._unchecked |= names
+            return
+        if len(names) == 1:
+            self.add_writers(names)
+            raise QueryWrites(names)
+        for name in names:
+            del self._check_counts[self._instance.version, name]
+        raise QueryWrites(())
+
+    def _has_written_to_disk(self, values: list[tuple[Any, bytes | None]]) -> bool:
+        """A DiskDict refuses a query's writes and gives it copies, so there is nothing to undo."""
+        return self._instance.rows.has_refused_write or any(self._pickle(value) != before for value, before in values)
+
+    def _watch_disk_value(self, value: Any) -> None:
+        if self._fingerprint is not None and len(self._disk_values) < MAX_DISK_VALUES:
+            self._disk_values.append((value, self._pickle(value)))
+
+    # --- guards -------------------------------------------------------------------------------------------------------
+
+    def run_without_effect(self, run: Callable[[], list[Any]]) -> list[Any]:
+        """Run calls that no caller could send as commands, such as guards, and undo their changes."""
+        shallow = take_shallow_snapshot(self._attributes)
+        self._begin_span((self._instance.version, _NO_METHOD))
+        copy = dump_object(self._instance.obj) if self._has_deep_guard and type(self._fingerprint) is bytes else None
+        self._span = {_NO_METHOD}
+        try:
+            return run()
+        finally:
+            self._span = set()
+            self._undo(shallow, copy)
+
+    def _undo(self, shallow: ShallowSnapshot, copy: bytes | None) -> None:
+        if self._has_shallow_change(shallow):
+            shallow.restore(self._attributes)
+        if not self._has_changed(shallow):
+            return
+        self._has_deep_guard = True
+        if copy is None:
+            self.is_dirty = True
+        else:  # a guard runs after every command, which is too often for a rebuild
+            self._instance.undo_guard(copy)
+
+    # --- comparing ----------------------------------------------------------------------------------------------------
+
+    @property
+    def _attributes(self) -> dict[str, Any]:
+        return getattr(self._instance.obj, "__dict__", {})
+
+    def _has_changed(self, shallow: ShallowSnapshot | None) -> bool:
+        self._shallow = None  # it would keep replaced values alive
+        if shallow is not None and self._has_shallow_change(shallow):
+            return True
+        before = self._fingerprint
+        if before is None:
+            return False
+        after = self._take_fingerprint()
+        if isinstance(before, dict) and isinstance(after, dict):
+            return any(digest and after.get(name) not in (None, digest) for name, digest in before.items())
+        return after != before
+
+    def _has_shallow_change(self, before: ShallowSnapshot) -> bool:
+        """Return whether an attribute has changed, other than one that is left out of the state."""
+        changed = before.changed_attributes(self._attributes)
+        if not changed:
+            return False
+        is_removed = any(name not in self._attributes for name in changed)
+        return is_removed or not saved_attributes(self._instance.obj).keys().isdisjoint(changed)
+
+    def _take_fingerprint(self) -> Fingerprint:
+        began, cpu_began = time.monotonic(), time.thread_time()
+        obj = self._instance.obj
+        pickled = self._pickle(obj)
+        if pickled is None:
+            self._is_cheap = False
+            fingerprint: Fingerprint = self._hasher.digests(obj, "") or {}
+        else:
+            self._is_cheap = len(pickled) <= CHEAP_BYTES or time.thread_time() - cpu_began <= CHEAP_CPU_SECONDS
+            fingerprint = pickled
+        if not self._is_cheap:
+            self._paid_until = max(self._paid_until, began) + (time.monotonic() - began) / MAX_TIME_SHARE
+        return fingerprint
+
+    def _pickle(self, value: Any) -> bytes | None:
+        """Pickle the object's state or another value for a comparison. Return None if it is too large, or fails."""
+        obj = self._instance.obj
+        stream = _LimitedBuffer()
+        try:
+            state = object_state(obj) if value is obj else value
+            dump(state, cast(BinaryIO, stream), [obj], MAX_PICKLE_BYTES, _with_class_names)
+        except Exception:
+            return None
+        return stream.getvalue()
+
+
+def _with_class_names(reduce: Reduce) -> Reduce:
+    """Write a name in place of each class, because pickling one by value costs more than most states."""
+
+    def reduce_by_name(value: Any) -> Any:
+        if issubclass(type(value), type) and value is not str:
+            return str, (value.__qualname__,)
+        return reduce(value)
+
+    return reduce_by_name
+
+
+class _LimitedBuffer(io.BytesIO):
+    def write(self, data: Any) -> int:
+        if self.tell() + memoryview(data).nbytes > MAX_PICKLE_BYTES:
+            raise ValueError("size limit exceeded")
+        return super().write(data)
