@@ -13,6 +13,7 @@ by value, with its code, instead of by name.
 import io
 import linecache
 import logging
+import operator
 import pickle
 import struct
 from collections import ChainMap, deque
@@ -55,8 +56,9 @@ from rayraft.machine.pickling.buffer_streams import Part, PartList
 from rayraft.machine.pickling.by_value import reduce_with_slots
 from rayraft.machine.pickling.bytecode import guarded_loads
 from rayraft.machine.pickling.fidelity.fallback import without_fallback
+from rayraft.machine.pickling.fidelity.subclasses import error_reducer
 from rayraft.machine.pickling.portable import find_code, first_string, is_stub, load_with_stubs
-from rayraft.machine.pickling.stored_source import dumps_with_source
+from rayraft.machine.pickling.stored_source import SourcePickler, dumps_with_source
 from rayraft.machine.pickling.unpickling import loads_call, loads_own_state, loads_result
 from rayraft.machine.pickling.yielding_reader import gil_yielding_stream
 from rayraft.machine.sealed import PickleOutline, Sealed, stub_for_class
@@ -111,6 +113,14 @@ class Call(NamedTuple):
     kwargs: dict[str, Any]
 
 
+class _ErrorPickler(SourcePickler):
+    """Pickles exceptions as a snapshot does, so that loading them runs no constructor."""
+
+    def reducer_override(self, obj: Any) -> Any:
+        reducer = error_reducer(type(obj))
+        return super().reducer_override(obj) if reducer is None else reducer(obj)
+
+
 class Raised:
     """A result that is an exception. It is pickled separately, so a bad pickle cannot break other results.
 
@@ -127,7 +137,7 @@ class Raised:
     def of(cls, error: BaseException) -> Raised:
         """Pickle an exception. If it does not survive pickling, use a CommandFailed with its type name and text."""
         try:
-            pickled = dumps_with_source(error.with_traceback(None))
+            pickled = dumps_with_source(error.with_traceback(None), _ErrorPickler)
             # An exception may pickle but then fail to load, or load as something else.
             round_trips = isinstance(guarded_loads(pickled), BaseException)
         except BaseException:  # pickling runs the exception's own methods, which may raise anything
@@ -164,7 +174,9 @@ class Raised:
             error = UnreadableException(self.describe())
             error.__cause__ = cause
         if self.where:
-            error.add_note(f"Raised on a node of the group (most recent call last):\n{self.frames}")
+            note = f"Raised on a node of the group (most recent call last):\n{self.frames}"
+            vars(error).setdefault("__notes__", [])  # a frozen exception would refuse the attribute
+            error.add_note(note)
         return error
 
 
@@ -177,7 +189,7 @@ def format_summary(error: BaseException, raised: Raised) -> str:
     kind: Any = type(error)
     try:
         has_default_methods = kind.__str__ is BaseException.__str__ and kind.__reduce__ is BaseException.__reduce__
-        is_described_by_args = has_default_methods or kind.__module__ == "builtins"
+        is_described_by_args = (has_default_methods and not error_reducer(kind)) or kind.__module__ == "builtins"
         if is_described_by_args and all(type(each) in PLAIN_TYPES for each in error.args):
             return ""
         duplicate = pickle.loads(raised.pickled)  # so that ``__str__`` cannot reach the replicated state
@@ -595,6 +607,8 @@ class _StubOnlyUnpickler(pickle.Unpickler):
     """Runs no constructor, because the local version of a class may reject the pickled arguments."""
 
     def find_class(self, module: str, name: str) -> Any:
+        if (module, name) == ("builtins", "getattr"):  # `error_reducer` gets the base's ``__new__`` with it
+            return lambda base, attribute: operator.call
         return stub_for_class(module, name)
 
 

@@ -239,6 +239,9 @@ class NeedsTwo(Exception):
     def __init__(self, one: int, two: int) -> None:
         super().__init__("both")
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return NeedsTwo, self.args
+
 
 class HoldsALock(Exception):
     def __init__(self) -> None:
