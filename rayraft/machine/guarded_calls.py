@@ -8,7 +8,7 @@ from rayraft.machine.api.context import APPLY_CONTEXT, QUERY_TIME
 from rayraft.machine.api.guards import GUARD_SUFFIX, NOT_READY
 from rayraft.machine.calls import ENVELOPES, KEYED_CALL_METHOD, Call, decode_msgpack_call
 from rayraft.machine.checks.shallow import take_shallow_snapshot
-from rayraft.machine.hashing.content import content_digest
+from rayraft.machine.hashing.linear import linear_digest
 from rayraft.machine.instance import Instance
 from rayraft.machine.sharding.shard import BROADCAST_CALL
 
@@ -79,7 +79,7 @@ class GuardedCalls:
                 key = args[:2] if name == KEYED_CALL_METHOD else key
                 name, args, kwargs = instance.load_call(decode_msgpack_call(args[-1]))
             args, kwargs = instance.guards[name].normalize(args, kwargs)
-            digest = content_digest((name, args, sorted(kwargs.items())))
+            digest = linear_digest((name, args, sorted(kwargs.items())))
         except Exception:
             instance.rows.raise_fault()
             return None

@@ -48,8 +48,9 @@ from rayraft.machine.code.classes import (
 from rayraft.machine.disk.disk_dict import DiskDict, check_class_attributes
 from rayraft.machine.disk.rows import CURRENT, RowFault
 from rayraft.machine.guarded_calls import GuardedCalls
-from rayraft.machine.hashing.content import content_digest, state_content
+from rayraft.machine.hashing.content import state_content
 from rayraft.machine.hashing.digest import DIGEST_HOOK, HashChunk, digest_of
+from rayraft.machine.hashing.images import ImageFinder
 from rayraft.machine.hashing.linear import in_name_order, linear_digest
 from rayraft.machine.hashing.tags import UNTAGGED, TaggedContent
 from rayraft.machine.instance import Instance, rejection_reason
@@ -688,12 +689,13 @@ class ObjectMachine:
         self.query_check.is_dirty = False
 
     def attribute_digests(self) -> dict[str, bytes]:
-        """Return a hash of each attribute, which shows where two states differ."""
+        """Return a hash of each attribute without its images, which shows where two states differ."""
         get_state = getattr(self.cls, DIGEST_HOOK, object_state)
-        state = get_state(self.instance.obj)
+        images = ImageFinder(omits_images=True)
+        state = images.comparable_state(self.instance.obj, get_state(self.instance.obj))
         attributes = state_attributes(state)
         parts = {"its state": state} if attributes is None else attributes
-        return {str(name): content_digest(value) for name, value in parts.items()}
+        return {str(name): linear_digest(value, images) for name, value in parts.items()}
 
     def linear_digest(self, content: TaggedContent | None = None) -> bytes:
         """Return a hash of the state."""

@@ -2,8 +2,8 @@
 
 import io
 import sys
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any
 
 from rayraft.errors import BadConfiguration, CommandFailed, RayraftError, StateDiverged
@@ -88,20 +88,31 @@ class Blueprint:
         replicated.sessions.rules = LATEST_RULES
         return replicated
 
-    def _replay(self, entries: list[Entry]) -> bytes:
-        """Return the digest of a second replica that has applied ``entries``."""
+    def _replay(self, entries: list[Entry]) -> tuple[bytes, bytes]:
+        """Return the `local_digests` of a second replica that has applied ``entries``."""
         second = self.build()
         for entry in entries:
             second.apply(entry)
-        return second.digest()
+        return second.local_digests()
 
-    def verify_replay(self, entries: list[Entry], digest: bytes) -> None:
-        """Raise StateDiverged unless replaying ``entries`` on a second replica produces ``digest``."""
+    def _is_reproduced(
+        self, entries: list[Entry], digests: tuple[bytes, bytes], context: Callable[[], AbstractContextManager[object]]
+    ) -> bool:
+        with context():
+            replayed = self._replay(entries)
+        if replayed == digests or replayed[1] != digests[1]:
+            return replayed == digests
+        # Only images differ. They may depend on when the object was loaded, which is the same in two replays.
+        with context():
+            return self._replay(entries) == replayed
+
+    def verify_replay(self, entries: list[Entry], digests: tuple[bytes, bytes]) -> None:
+        """Raise StateDiverged unless replaying ``entries`` on a second replica produces these `local_digests`."""
         has_changed_globals = bool(self._global_state.changed_values())
-        with self._global_state.with_first_values():
-            if self._replay(entries) == digest:
-                return
-        if has_changed_globals and self._replay(entries) == digest:  # the test has patched them, not the commands
+        if self._is_reproduced(entries, digests, self._global_state.with_first_values):
+            return
+        # The test may have patched them, instead of the commands.
+        if has_changed_globals and self._is_reproduced(entries, digests, nullcontext):
             return
         difference = None
         with suppress(CommandFailed):

@@ -115,7 +115,7 @@ class LocalNode:
         return self._last_reading
 
     def _start_replica(self) -> bytes:
-        """Start a replica from storage. Return the digest of its snapshot, if any."""
+        """Start a replica from storage. Return the digest of its snapshot without the images, if any."""
         self._replica = replica = Replica(
             _REPLICA_CONFIG,
             self._log,
@@ -131,7 +131,7 @@ class LocalNode:
             cluster_id=self._cluster_id,
         )
         replica.log_time.start()
-        digest = replica.machine.digest() if replica.recorded_snapshot.index else b""
+        digest = replica.machine.local_digests()[1] if replica.recorded_snapshot.index else b""
         self._run_loop_iteration()
         replica.raft.campaign()
         self._run_loop_iteration()
@@ -207,7 +207,7 @@ class LocalNode:
 
     def _verify_replay(self) -> None:
         self._archive_entries()
-        self._blueprint.verify_replay(self._archived_log_entries, self._replica.machine.digest())
+        self._blueprint.verify_replay(self._archived_log_entries, self._replica.machine.local_digests())
 
     def _archive_entries(self) -> None:
         self._archived_log_entries += self._log.entries(
@@ -227,7 +227,7 @@ class LocalNode:
             old.compaction.compact_if_due()
         if old.compaction.last_snapshot_error:
             raise BadConfiguration(old.compaction.last_snapshot_error)
-        before = old.machine.digest()
+        _, before = old.machine.local_digests()  # loading may change an image
         old.reject_all(reply(Status.BUSY))
         try:
             if verify:

@@ -30,6 +30,7 @@ from rayraft.machine.calls import Call, decode_call, decode_results, encode_call
 from rayraft.machine.checks.query_check import QueryWrites
 from rayraft.machine.code.class_state import ClassState, class_state_message
 from rayraft.machine.code.classes import local_classes, unpack_class
+from rayraft.machine.hashing.images import ImageFinder
 from rayraft.machine.hashing.linear import linear_digest
 from rayraft.machine.hashing.tags import UNTAGGED, TaggedContent
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
@@ -334,7 +335,7 @@ def _result_digest(reply: bytes) -> bytes:
         result = unwrap_result(decode_results(reply)[0])
     except BaseException as error:  # a user's method may raise anything
         result = type(error)
-    return linear_digest(result)
+    return linear_digest(result, ImageFinder(omits_images=True))
 
 
 def _check_round_trips(machine: ObjectMachine, calls: list[Call]) -> None:
