@@ -181,7 +181,7 @@ def test_commands_after_an_upgrade_in_the_same_request_use_the_new_class() -> No
         (Clumsy, "ValueError: butterfingers"),
         (Thief, "must return a Thief, not a Purse"),
         (Hoarder, "pickle"),
-        (Bare, "no method marked"),
+        (Bare, "Bare has no .*command"),
     ],
 )
 def test_an_upgrade_that_fails_changes_nothing(cls: type, reason: str) -> None:
