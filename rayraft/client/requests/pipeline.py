@@ -214,6 +214,8 @@ class Pipeline(ABC):
                         commands = self.query_order.calls_in_thread_before(reads)
                         if commands:
                             packet = lane.packet_behind(commands, config)
+                    if lane.held_queries and packet is lane.current_packet:  # an earlier one may turn out to write
+                        lane.release_queries(monotonic())
                     if not waits and ref(packet) not in tracked_queries():
                         track_query(packet, self.query_order.scope)
                     if packet is not lane.current_packet:
