@@ -1,27 +1,26 @@
 """Notice a query that changes the object. Such a *writer* runs as a command from then on.
 
 A query runs on one node, directly on the object, because a copy would cost more than most queries. So the node compares
-the object's pickle before and after. A false alarm only makes a method a command, which is right whatever it does.
+the object's digest before and after. A false alarm only makes a method a command, which is right whatever it does.
 """
 
-import io
+import math
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable
-from typing import Any, BinaryIO, cast
+from typing import Any
 
 from rayraft.machine.checks.shallow import ShallowSnapshot, take_shallow_snapshot
-from rayraft.machine.hashing.attributes import AttributeHasher
+from rayraft.machine.hashing.attributes import AttributeHasher, OverLimit
+from rayraft.machine.hashing.linear import linear_digest
+from rayraft.machine.hashing.tags import UNTAGGED
 from rayraft.machine.instance import Instance
-from rayraft.machine.pickling.fidelity.reducer import Reduce
-from rayraft.machine.pickling.recursion import dump, dump_object
-from rayraft.machine.pickling.state import object_state, saved_attributes
+from rayraft.machine.pickling.recursion import dump_object
+from rayraft.machine.pickling.state import added_attributes, object_state, saved_attributes
 
 RECORD_WRITERS = "__rayraft_writers__"  # the command that adds to `Services.writers`
-MAX_PICKLE_BYTES = 8 << 20  # of a larger state, only the small attributes are compared
-# Every packet is checked if the pickle is this small or this quick.
-CHEAP_BYTES = 4 << 10
-CHEAP_CPU_SECONDS = 0.0005
+MAX_CPU_SECONDS = 0.2  # of a state that takes longer to hash, only the small attributes are compared
+CHEAP_CPU_SECONDS = 0.0005  # every packet is checked if hashing is this quick
 MAX_TIME_SHARE = 0.02  # for checks that are not cheap
 BURST_SECONDS = 0.1  # how far they may run ahead of that share
 FIRST_CHECKS = 3  # of each query, which may run ahead by `FIRST_BURST_SECONDS`
@@ -29,7 +28,7 @@ FIRST_BURST_SECONDS = 2.0
 MAX_DISK_VALUES = 16  # that are compared in one check
 _NO_METHOD = ""  # stands for guards
 
-type Fingerprint = bytes | dict[str, bytes | None]  # a pickle, or a digest of each attribute that is small enough
+type Fingerprint = bytes | dict[str, bytes | None]  # the digest of the state, or of each attribute that is small enough
 
 
 class QueryWrites(BaseException):
@@ -50,8 +49,8 @@ class QueryCheck:
 
     1. No result of a span that is seen to change the object is served.
     2. While ``is_dirty``, the object differs from the log. Nothing may use it until the node has rebuilt it.
-    3. A span without a comparison of pickles still notices attributes that were replaced or resized. Its methods are
-       remembered until the replicas' digests agree.
+    3. A span without a comparison of the whole state still notices attributes that were replaced or resized. Its
+       methods are remembered until the replicas' digests agree.
     """
 
     def __init__(self, instance: Instance) -> None:
@@ -144,7 +143,7 @@ class QueryCheck:
             burst = FIRST_BURST_SECONDS
         if not self._is_cheap and (self._paid_until - time.monotonic()) * MAX_TIME_SHARE > burst:
             self._fingerprint = None
-        elif self._fingerprint is None:
+        elif self._fingerprint is None or not self._is_cheap:  # the first time may have been slow by chance
             self._fingerprint = self._take_fingerprint()
         self._shallow = None if type(self._fingerprint) is bytes else take_shallow_snapshot(self._attributes)
 
@@ -168,11 +167,11 @@ class QueryCheck:
 
     def _has_written_to_disk(self, values: list[tuple[Any, bytes | None]]) -> bool:
         """A DiskDict refuses a query's writes and gives it copies, so there is nothing to undo."""
-        return self._instance.rows.has_refused_write or any(self._pickle(value) != before for value, before in values)
+        return self._instance.rows.has_refused_write or any(_digest(value) != before for value, before in values)
 
     def _watch_disk_value(self, value: Any) -> None:
         if self._fingerprint is not None and len(self._disk_values) < MAX_DISK_VALUES:
-            self._disk_values.append((value, self._pickle(value)))
+            self._disk_values.append((value, _digest(value)))
 
     # --- guards -------------------------------------------------------------------------------------------------------
 
@@ -212,10 +211,14 @@ class QueryCheck:
         before = self._fingerprint
         if before is None:
             return False
-        after = self._take_fingerprint()
-        if isinstance(before, dict) and isinstance(after, dict):
-            return any(digest and after.get(name) not in (None, digest) for name, digest in before.items())
-        return after != before
+        began = time.monotonic()
+        if isinstance(before, bytes):
+            has_changed = self._state_digest(math.inf) != before
+        else:
+            after = self._attribute_digests()
+            has_changed = any(digest and after.get(name) not in (None, digest) for name, digest in before.items())
+        self._charge(began)
+        return has_changed
 
     def _has_shallow_change(self, before: ShallowSnapshot) -> bool:
         """Return whether an attribute has changed, other than one that is left out of the state."""
@@ -227,43 +230,37 @@ class QueryCheck:
 
     def _take_fingerprint(self) -> Fingerprint:
         began, cpu_began = time.monotonic(), time.thread_time()
-        obj = self._instance.obj
-        pickled = self._pickle(obj)
-        if pickled is None:
-            self._is_cheap = False
-            fingerprint: Fingerprint = self._hasher.digests(obj, "") or {}
-        else:
-            self._is_cheap = len(pickled) <= CHEAP_BYTES or time.thread_time() - cpu_began <= CHEAP_CPU_SECONDS
-            fingerprint = pickled
-        if not self._is_cheap:
-            self._paid_until = max(self._paid_until, began) + (time.monotonic() - began) / MAX_TIME_SHARE
+        digest = self._state_digest(cpu_began + MAX_CPU_SECONDS)
+        fingerprint = digest or self._attribute_digests()
+        self._is_cheap = time.thread_time() - cpu_began <= CHEAP_CPU_SECONDS
+        self._charge(began)
         return fingerprint
 
-    def _pickle(self, value: Any) -> bytes | None:
-        """Pickle the object's state or another value for a comparison. Return None if it is too large, or fails."""
+    def _charge(self, began: float) -> None:
+        if not self._is_cheap:
+            self._paid_until = max(self._paid_until, began) + (time.monotonic() - began) / MAX_TIME_SHARE
+
+    def _state_digest(self, deadline: float) -> bytes | None:
+        """Hash what a snapshot holds. The class's digest hook may cover only a part of that."""
         obj = self._instance.obj
-        stream = _LimitedBuffer()
         try:
-            state = object_state(obj) if value is obj else value
-            dump(state, cast(BinaryIO, stream), [obj], MAX_PICKLE_BYTES, _with_class_names)
+            state = object_state(obj), added_attributes(obj)
         except Exception:
             return None
-        return stream.getvalue()
+        return _digest(state, deadline)
+
+    def _attribute_digests(self) -> dict[str, bytes | None]:
+        return self._hasher.digests(self._instance.obj, UNTAGGED) or {}
 
 
-def _with_class_names(reduce: Reduce) -> Reduce:
-    """Write a name in place of each class, because pickling one by value costs more than most states."""
+def _digest(value: Any, deadline: float = math.inf) -> bytes | None:
+    """Return None if hashing fails, or is not done when this thread's CPU time reaches ``deadline``."""
 
-    def reduce_by_name(value: Any) -> Any:
-        if issubclass(type(value), type) and value is not str:
-            return str, (value.__qualname__,)
-        return reduce(value)
+    def watch(part: Any) -> None:
+        if time.thread_time() > deadline:
+            raise OverLimit
 
-    return reduce_by_name
-
-
-class _LimitedBuffer(io.BytesIO):
-    def write(self, data: Any) -> int:
-        if self.tell() + memoryview(data).nbytes > MAX_PICKLE_BYTES:
-            raise ValueError("size limit exceeded")
-        return super().write(data)
+    try:
+        return linear_digest(value, watch=id if deadline == math.inf else watch)
+    except Exception, OverLimit:
+        return None

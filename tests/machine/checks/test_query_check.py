@@ -139,14 +139,14 @@ def test_large_object_is_sampled_and_always_shows_a_resized_attribute(monkeypatc
     monkeypatch.setattr(query_check, "BURST_SECONDS", -1e9)
     run(machine, "fill", 2000)
     ask(machine, "total")
-    monkeypatch.setattr(query_check, "dump", None)
+    monkeypatch.setattr(query_check, "linear_digest", None)
     assert ask(machine, "votes_at", "here", "bob") == 0
     with pytest.raises(QueryWrites):
         ask(machine, "votes_for", "bob")
 
 
 def test_small_attributes_of_a_huge_object_are_compared(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(query_check, "MAX_PICKLE_BYTES", 10)
+    monkeypatch.setattr(query_check, "MAX_CPU_SECONDS", -1)
     machine = ObjectMachine(Votes)
     run(machine, "vote", "ann")
     assert ask(machine, "votes_at", "here", "ann") == 1
@@ -239,9 +239,9 @@ class Connected:
         return self.rows[row]
 
 
-@pytest.mark.parametrize("limit", [10, query_check.MAX_PICKLE_BYTES])
-def test_query_may_change_attributes_that_getstate_omits(monkeypatch: pytest.MonkeyPatch, limit: int) -> None:
-    monkeypatch.setattr(query_check, "MAX_PICKLE_BYTES", limit)
+@pytest.mark.parametrize("limit", [-1, query_check.MAX_CPU_SECONDS])
+def test_query_may_change_attributes_that_getstate_omits(monkeypatch: pytest.MonkeyPatch, limit: float) -> None:
+    monkeypatch.setattr(query_check, "MAX_CPU_SECONDS", limit)
     monkeypatch.setattr(Connected, "opened", 0)
     machine = ObjectMachine(Connected)
     for number in range(20):

@@ -81,7 +81,7 @@ def test_group_with_an_older_node_refuses_the_query(group: Group) -> None:
 def test_divergence_makes_commands_of_the_queries_that_were_not_checked(
     group: Group, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name in ("CHEAP_BYTES", "CHEAP_CPU_SECONDS", "BURST_SECONDS"):
+    for name in ("CHEAP_CPU_SECONDS", "BURST_SECONDS"):
         monkeypatch.setattr(query_check, name, -1e9)
     leader = group.elect()
     for _ in range(query_check.FIRST_CHECKS):
