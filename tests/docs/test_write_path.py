@@ -17,7 +17,7 @@ MOST_CALLS = 150
 Call = tuple[str, str]  # a file of the package, and a function
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def put(tmp_path_factory: pytest.TempPathFactory) -> list[Call]:
     """Return the calls of Python from one request to the next, of the put beside which least has happened."""
     called: list[CodeType] = []
