@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from rayraft.client.config import ClientConfig as ClientConfig
     from rayraft.client.handle import Batch as Batch
     from rayraft.client.paging import iterate as iterate
+    from rayraft.client.peeking import peek as peek
     from rayraft.client.process.identity import this_process as this_process
     from rayraft.client.trace import Trace as Trace
     from rayraft.client.transactions import transaction as transaction
@@ -143,6 +144,7 @@ _MODULE_BY_NAME = {
     "Handle": "rayraft.client.handle",
     "this_process": "rayraft.client.process.identity",
     "iterate": "rayraft.client.paging",
+    "peek": "rayraft.client.peeking",
     "Result": "rayraft.client.results",
     "Trace": "rayraft.client.trace",
     "transaction": "rayraft.client.transactions",

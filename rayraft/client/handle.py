@@ -46,6 +46,7 @@ from rayraft.machine.api.decorators import PRIVATE_METHODS, marked_methods
 from rayraft.machine.api.guards import WAITING_METHODS_KEY
 from rayraft.machine.calls import KEY_PROBE, encode_call, encode_fenced
 from rayraft.machine.pickling.arguments import SealedArguments, SizeCheck
+from rayraft.machine.sharding.routes import PEEK_QUERY
 from rayraft.machine.sharding.shard import THIS_SHARD_ONLY, Elsewhere, encode_broadcast
 from rayraft.machine.streamed_queries import STREAMED_METHODS
 from rayraft.util.main_module import rename_script
@@ -527,7 +528,7 @@ def _is_command(group: Group, name: str) -> bool:
     """Return True for a command and False for a query. Raise AttributeError if ``name`` is neither."""
     if name in group.commands:
         return True
-    if name in group.queries:
+    if name in group.queries or name == PEEK_QUERY:
         return False
     known = ", ".join(sorted(group.commands | group.queries))
     raise AttributeError(

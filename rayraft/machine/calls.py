@@ -16,6 +16,7 @@ import logging
 import operator
 import pickle
 import struct
+import threading
 from collections import ChainMap, deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
@@ -57,6 +58,7 @@ from rayraft.machine.pickling.by_value import reduce_with_slots
 from rayraft.machine.pickling.bytecode import guarded_loads
 from rayraft.machine.pickling.fidelity.fallback import without_fallback
 from rayraft.machine.pickling.fidelity.subclasses import error_reducer
+from rayraft.machine.pickling.locks import reduce_lock
 from rayraft.machine.pickling.portable import find_code, first_string, is_stub, load_with_stubs
 from rayraft.machine.pickling.stored_source import SourcePickler, dumps_with_source
 from rayraft.machine.pickling.unpickling import loads_call, loads_own_state, loads_result
@@ -491,12 +493,19 @@ def pickle_result(result: Any) -> Pickled:
         parts.clear()  # a view that outlives this call would keep commands from resizing its buffer
 
 
+def _reduce_lock_in_query(lock: Any) -> Any:
+    """Send a lock as a new one, so that `peek` can copy its owner. A command fails on it, as it does in old logs."""
+    return reduce_lock(lock) if APPLY_CONTEXT.services is None else lock.__reduce_ex__(PICKLE_PROTOCOL)
+
+
 class ResultPickler(CallPickler):
     """Pickles `Sealed` values so that the client's unpickler unseals them."""
 
     stamps_classes = False
     dispatch_table: ClassVar = ChainMap[type, Any](
-        {Sealed: lambda sealed: (pickle.loads, (sealed.data,))}, *cloudpickle.Pickler.dispatch_table.maps
+        {Sealed: lambda sealed: (pickle.loads, (sealed.data,))},
+        *cloudpickle.Pickler.dispatch_table.maps,
+        dict.fromkeys([threading.Lock, type(threading.RLock())], _reduce_lock_in_query),
     )
 
     def reducer_override(self, obj: Any) -> Any:

@@ -103,7 +103,7 @@ class Instance:
         rolled_back_globals = self.global_state
         if overlay is None and not self.is_built_in and any(mark.atomic for mark in self.marks.values()):
             rolled_back_globals = GlobalState(cls, None)  # a test's snapshots omit them, but its rollbacks do not
-        self._rolled_back_variables = self.class_state.saved_variables() + rolled_back_globals.saved_variables()
+        self.rolled_back_variables = self.class_state.saved_variables() + rolled_back_globals.saved_variables()
         variables = [] if self.is_built_in else self.class_state.variables() + self.global_state.variables()
         self.unsaved_items = UnsavedItems(cls, overlay, variables, self.global_state.is_data)
         self.cls, self.loaded_class, self.last_upgrade = cls, loaded, upgraded
@@ -203,7 +203,7 @@ class Instance:
         else:
             before = state_for_rollback(self.obj, self.services)
         checkpoint = self.services.checkpoint()
-        variables = VariableCheckpoint([] if APPLY_CONTEXT.predates(GLOBAL_RULES) else self._rolled_back_variables)
+        variables = VariableCheckpoint([] if APPLY_CONTEXT.predates(GLOBAL_RULES) else self.rolled_back_variables)
         try:
             with self.rows.transaction():
                 return action()

@@ -57,6 +57,7 @@ from rayraft.machine.instance import Instance, rejection_reason
 from rayraft.machine.keyed_calls import KeyedCalls
 from rayraft.machine.outcomes import TIMER_POSITION, OutcomeRecorder
 from rayraft.machine.paused_runs import COUNT_PAUSED_RUNS, bind_pause_commands, count_paused_runs, is_coordinator
+from rayraft.machine.peeking import peek_at
 from rayraft.machine.pickling.arguments import PICKLE_PROTOCOL, PLAIN_TYPES, SealedArguments
 from rayraft.machine.pickling.state import RollbackFailed, object_state, state_attributes
 from rayraft.machine.pickling.unpickling import (
@@ -68,6 +69,7 @@ from rayraft.machine.sharding.attributes.inspection import ShardInspector
 from rayraft.machine.sharding.attributes.reloading import ObjectReloader
 from rayraft.machine.sharding.moves.commands import READ_PAGE, Mover
 from rayraft.machine.sharding.moves.partitions import is_key_value
+from rayraft.machine.sharding.routes import PEEK_QUERY
 from rayraft.machine.sharding.shard import (
     BROADCAST_CALL,
     FOREIGN_KEY_REASON,
@@ -261,6 +263,7 @@ class ObjectMachine:
             STALE_BROADCAST_CALL: raise_wrong_shard,
             BROADCAST_CALL: self._run_broadcast_query,
             **shard_commands.bind_shard_queries(self.services),
+            PEEK_QUERY: partial(peek_at, self.instance),
             READ_PAGE: self.mover.read_page,
             **self.attributes.queries,
             COUNT_PAUSED_RUNS: partial(count_paused_runs, self._object),
@@ -282,6 +285,7 @@ class ObjectMachine:
     def _fence_marked_methods(self) -> None:
         """Make the object's own methods raise ArchiveFenced, also when they are called with an idempotency key."""
         self._commands[KEYED_CALL_METHOD] = self._raise_fenced
+        self._queries[PEEK_QUERY] = self._raise_fenced
         for name, mark in self.instance.marks.items():
             if mark.is_command:
                 self._commands[name] = self._raise_fenced

@@ -42,7 +42,7 @@ from rayraft.client.results import Packet, Result, is_retrieved, unlogged
 from rayraft.errors import BadCall, CommandFailed, CommandTimeout, RayraftError
 from rayraft.machine.calls import Raised, encode_call
 from rayraft.machine.pickling.arguments import SealedArguments
-from rayraft.machine.sharding.routes import Route, hash_tag, lookup_by_key_slot, slot_for_key
+from rayraft.machine.sharding.routes import Route, find_route, hash_tag, lookup_by_key_slot, slot_for_key
 from rayraft.machine.sharding.routing_table import SLOT_IN_TRANSIT, Table, decode_table, encode_table
 from rayraft.machine.sharding.shard import Elsewhere, encode_broadcast
 from rayraft.sharding.router import Router, Routing
@@ -244,7 +244,9 @@ class ShardedMethod:
     def __init__(self, handle: ShardedHandle, name: str) -> None:
         self._handle, self._name, self._router = handle, name, handle._router
         getattr(handle._shard_handle(self._router.routing, 0), name)  # raises AttributeError
-        self._route = route = handle._sharded_object.routes[name]
+        route = find_route(handle._sharded_object.routes, name)
+        assert route is not None
+        self._route = route
         self._key_position = route.parameters.index(route.key) if route.key else sys.maxsize  # the position of the key
         self._is_command = name in handle._sharded_object.commands
         self._chunked = handle._chunked or name in handle._sharded_object.queries

@@ -31,7 +31,7 @@ from rayraft.machine.calls import (
     without_envelopes,
 )
 from rayraft.machine.sharding.commands import HOLD_TABLE, ROUTING_TABLE
-from rayraft.machine.sharding.routes import Route, slot_for_key
+from rayraft.machine.sharding.routes import Route, find_route, slot_for_key
 from rayraft.machine.sharding.routing_table import SLOT_IN_TRANSIT, Move, Table
 from rayraft.machine.sharding.shard import BROADCAST_CALL, Elsewhere
 from rayraft.sharding.broadcast_fence import BroadcastFence, Release
@@ -465,7 +465,7 @@ class Router:
         """Send calls whose keys now belong to several shards."""
         [call, *others] = rejected.packet.seal()
         name, args, kwargs = decode_user_call(call)
-        route = self._routes.get(name)
+        route = find_route(self._routes, name)
         if (
             others
             or route is None
@@ -505,7 +505,7 @@ class Router:
 
     def _hash_slots_of_call(self, call: bytes) -> frozenset[int] | None:
         name, args, kwargs = decode_user_call(call)
-        route = self._routes.get(name)
+        route = find_route(self._routes, name)
         if route is None:
             return None if name == BROADCAST_CALL else frozenset()
         try:

@@ -14,6 +14,7 @@ from rayraft.versions import between_versions
 type MergeFunction = Callable[..., Any]
 HASH_SLOT_COUNT: Final = 1 << 14  # hash slots; each shard owns a range of them
 MAX_SHARDS: Final = 1024
+PEEK_QUERY: Final = "rayraft.peek"  # every object has it; no method can have this name
 _MISSING: Final = object()
 
 
@@ -195,3 +196,8 @@ def default_merge(method: str, answers: list[Any]) -> Any:
     raise BadCall(
         f"the shards returned {kinds} from {method}. Pass merge= to its decorator, with a function that combines them"
     )
+
+
+def find_route(routes: Mapping[str, Route], method: str) -> Route | None:
+    """Return the route of one of the class's methods, which are in ``routes``, or of `rayraft.peek`."""
+    return Route(("function",), merge=list) if method == PEEK_QUERY else routes.get(method)

@@ -15,6 +15,7 @@ from rayraft.machine.sharding.moves.state import MoveState
 from rayraft.machine.sharding.routes import (
     HASH_SLOT_COUNT,
     Route,
+    find_route,
     hash_tag,
     initial_shard_for_slot,
     lookup_by_key_slot,
@@ -292,7 +293,7 @@ class Shard:
                 call = load_call(decode_msgpack_call(call.args[2]), names)
         except BaseException:  # running the call raises this again for the caller
             return []
-        if (route := routes.get(call.method)) is None:
+        if (route := find_route(routes, call.method)) is None:
             return []
         keys = route.all_keys(call.args, call.kwargs)
         if keys is None and self.last_move and not route.any_time:  # the client is unaware of the moves
