@@ -589,6 +589,16 @@ def test_unpicklable_state_error_names_the_offending_attribute(cls: type, lock: 
         saved(machine)
 
 
+def test_unpicklable_state_error_does_not_blame_a_reference_to_the_holder() -> None:
+    machine = ObjectMachine(Slotted, (None,))
+    obj = machine.instance.obj
+    obj.total = Holder(obj)
+    obj.lock = Holder([])
+    obj.lock.held += [Holder(obj.lock), Holder(obj), Holder(number for number in range(3)).__init__]
+    with pytest.raises(TypeError, match=r"attribute 'lock' .*\(self\.lock\.held\[2\]\.__self__\.held is a .*generator"):
+        saved(machine)
+
+
 def test_disk_error_during_save_is_not_reported_as_a_pickling_error() -> None:
     class Full(io.BytesIO):
         def write(self, data: Any) -> int:

@@ -3,7 +3,7 @@
 import traceback
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from types import GetSetDescriptorType, MemberDescriptorType, ModuleType
+from types import GetSetDescriptorType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any
 
 import cloudpickle
@@ -32,11 +32,15 @@ def _type_name(value: Any) -> str:
     return f"{type(value).__module__}.{type(value).__qualname__}"
 
 
-def is_picklable(value: Any, owner: type | None = None) -> bool:
-    """``owner`` is the class in whose state the value is, if any."""
+def is_picklable(value: Any, owner: type | None = None, holders: Sequence[Any] = ()) -> bool:
+    """``owner`` is the class in whose state the value is, if any. References back to ``holders`` are not followed."""
+
+    def reduce(part: Any) -> tuple[Any, ...] | None:
+        return (object, ()) if any(part is holder for holder in holders) else reduce_lock(part)
+
     try:
         if owner is not None and saves_locks(owner):
-            pickle_with_visitor(value, reduce_lock)
+            pickle_with_visitor(value, reduce)
         else:
             cloudpickle.dumps(value)
     except Exception:
@@ -70,8 +74,8 @@ def explain_pickle_error(obj: Any, error: Exception) -> str:
     try:
         with dumping_state():
             attributes = added_attributes(obj) or state_attributes(object_state(obj)) or {}
-            attribute = _first_unpicklable(list(attributes.items()), type(obj))
-            cause, advice = _locate_unpicklable(*attribute, type(obj)) if attribute else ("", "")
+            attribute = _first_unpicklable(list(attributes.items()), [obj])
+            cause, advice = _locate_unpicklable(*attribute, obj) if attribute else ("", "")
         what = f"the attribute {attribute[0]!r}" if attribute else "the state"
     except Exception:  # `__getstate__` raised, and `error` explains why
         what, cause, advice = "the state", "", ""
@@ -116,15 +120,17 @@ def path_to(target: Any, attributes: Mapping[str, Any], owner: Any) -> tuple[str
     return None
 
 
-def _locate_unpicklable(attribute: str, value: Any, owner: type) -> tuple[str, str]:
+def _locate_unpicklable(attribute: str, value: Any, obj: Any) -> tuple[str, str]:
     """Name the innermost unpicklable part of an attribute, as in ``self.jobs[3].done is a threading.Event``.
 
     Also return its replacement, if it has one. This costs about two picklings of the attribute per nesting level.
     """
     path = f"self.{attribute}"
+    holders = [obj]
     for _ in range(_MAX_DEPTH):
+        holders.append(value)
         parts, write = _child_values(value)
-        if replacement_for(type(value)) or (part := _first_unpicklable(parts, owner)) is None:
+        if replacement_for(type(value)) or (part := _first_unpicklable(parts, holders)) is None:
             break
         path, value = path + write(part[0]), part[1]
     return f"{path} is a {_type_name(value)}", replacement_for(type(value))
@@ -138,6 +144,8 @@ def _child_values(value: Any) -> tuple[_NamedChildValues, Callable[[Any], str]]:
         return list(enumerate(value)), _format_subscript
     if isinstance(value, (set, deque)):
         return list(enumerate(value)), lambda _: "[…]"
+    if isinstance(value, MethodType):
+        return [("__self__", value.__self__)], ".{}".format
     try:
         reduced = value.__reduce_ex__(2)
     except Exception:
@@ -151,11 +159,12 @@ def _format_subscript(key: Any) -> str:
     return f"[{text if len(text) <= _MAX_KEY_CHARS else text[:_MAX_KEY_CHARS] + '…'}]"
 
 
-def _first_unpicklable(parts: _NamedChildValues, owner: type) -> tuple[Any, Any] | None:
+def _first_unpicklable(parts: _NamedChildValues, holders: Sequence[Any]) -> tuple[Any, Any] | None:
     """Return the first unpicklable part. Bisection is far faster than pickling each part separately."""
-    if not parts or is_picklable(parts, owner):
+    owner = type(holders[0])
+    if not parts or is_picklable(parts, owner, holders):
         return None
     while len(parts) > 1:
         half = parts[: len(parts) // 2]
-        parts = parts[len(half) :] if is_picklable(half, owner) else half
-    return None if is_picklable(parts[0][1], owner) else parts[0]
+        parts = parts[len(half) :] if is_picklable(half, owner, holders) else half
+    return None if is_picklable(parts[0][1], owner, holders) else parts[0]
