@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol, Self, cast
 from uuid import UUID
 
 from rayraft.client import task_key_uses
+from rayraft.client.appearance import LOOK_TIMEOUT_S, Documented, DocumentedMethod, class_help, summarize
 from rayraft.client.client import WRONG_SHARD_MESSAGE, Client
 from rayraft.client.config import ClientConfig, check_timeout
 from rayraft.client.durability import ARCHIVE, QUORUM, check_durability
@@ -40,17 +41,19 @@ from rayraft.client.redirect import HandleSettings, reject_call, splittable
 from rayraft.client.requests.backlog import check_batch_size, check_call_size
 from rayraft.client.results import Packet, Result
 from rayraft.client.trace import CommandTrace, Trace, TraceCallback, trace_callback
-from rayraft.errors import BadCall, BadConfiguration
+from rayraft.errors import BadCall, BadConfiguration, RayraftError
 from rayraft.machine.ambient.submissions import refuse_call_to_group
 from rayraft.machine.api.decorators import PRIVATE_METHODS, marked_methods
 from rayraft.machine.api.guards import WAITING_METHODS_KEY
 from rayraft.machine.calls import KEY_PROBE, encode_call, encode_fenced
+from rayraft.machine.description import DESCRIBE_CLASS
 from rayraft.machine.pickling.arguments import SealedArguments, SizeCheck
 from rayraft.machine.sharding.routes import PEEK_QUERY
 from rayraft.machine.sharding.shard import THIS_SHARD_ONLY, Elsewhere, encode_broadcast
 from rayraft.machine.streamed_queries import STREAMED_METHODS
 from rayraft.util.main_module import rename_script
 from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
+from rayraft.util.tracebacks import hide_library_frames
 
 if TYPE_CHECKING:
     from rayraft.machine import typed
@@ -89,7 +92,7 @@ class SerializedGroup(Group, Protocol):
     def access(self) -> ClientProvider: ...
 
 
-class Handle:
+class Handle(Documented):
     """A proxy for a replicated object. Its methods are the commands and queries of your class.
 
     ``handle.method(...)`` blocks and returns the result. ``handle.method.remote(...)`` returns a `Result` without
@@ -307,8 +310,24 @@ class Handle:
     def __dir__(self) -> list[str]:
         return sorted({*super().__dir__(), *self._group.commands, *self._group.queries})
 
-    def __repr__(self) -> str:
+    def _describe(self) -> Any:
+        """Ask the nodes for the signatures and docstrings of their class."""
+        first = self._shards()[0]
+        asker = Handle(first._access, first._group, LOOK_TIMEOUT_S)
+        return Method(asker, DESCRIBE_CLASS, is_command=False)()
+
+    def _help(self) -> str:
+        return class_help(*self._describe())
+
+    def _summary(self) -> str:
+        summary: str = getattr(self._group, "summary", "")  # a sandbox has no nodes to ask
+        return summary or self.cluster.status(LOOK_TIMEOUT_S / 2)._summary()
+
+    def __str__(self) -> str:
         return f"<rayraft handle of {self.name!r}>"
+
+    def __repr__(self) -> str:
+        return f"<rayraft handle of {self.name!r}{summarize(self._access, self._summary)}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the handle as a call to `_rebuild`. Trailing defaults are omitted, as in stored handles."""
@@ -539,7 +558,7 @@ def _is_command(group: Group, name: str) -> bool:
     )
 
 
-class Method:
+class Method(DocumentedMethod):
     """One command or query of a handle. Call it to wait for the result, or use `remote` to return immediately."""
 
     __slots__ = ("_access", "_call_parameters", "_can_redirect", "_name", "_send_parameters", "_settings", "_target")
@@ -577,6 +596,9 @@ class Method:
         """Return this method of a `keyed` handle."""
         handle = keyed(Handle(*self._settings), key)
         return handle._method(self._name)
+
+    def _describe(self) -> Any:
+        return Handle(*self._settings)._describe()
 
     def _accepts_keys(self) -> bool:
         return accepts_keys(Handle(*self._settings))
@@ -630,6 +652,9 @@ class Method:
             return send(encode(name, args, resolved_kwargs, sealed, check), timeout_s, reads, owner, name)
         except Elsewhere:  # the object has been sharded
             method = self._redirected()
+        except RayraftError as error:
+            hide_library_frames(error)
+            raise
         return method.remote(*args, **kwargs)
 
     def marked(
@@ -661,6 +686,9 @@ class Method:
             return call(encode(name, args, resolved_kwargs, sealed, check), timeout_s, reads, owner)
         except Elsewhere:  # the object has been sharded
             method = self._redirected()
+        except RayraftError as error:
+            hide_library_frames(error)
+            raise
         return method(*args, **kwargs)
 
     def __getattr__(self, name: str) -> NoReturn:
@@ -697,6 +725,9 @@ class TracedCommand(Method):
             return self._send_traced(tracing, args, kwargs)
         except Elsewhere:  # the object has been sharded
             method = self._redirected()
+        except RayraftError as error:
+            hide_library_frames(error)
+            raise
         return method.remote(*args, **kwargs)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
@@ -713,6 +744,9 @@ class TracedCommand(Method):
             return self._send_traced(tracing, args, kwargs).result()
         except Elsewhere:  # the object has been sharded
             method = self._redirected()
+        except RayraftError as error:
+            hide_library_frames(error)
+            raise
         finally:
             tracing.end()
         return method(*args, **kwargs)
@@ -859,9 +893,13 @@ class Batch:
         self._block.is_open = False
         if error is not None:
             return
-        self._send_and_wait()
-        if len(self) and (self._packet.error is not None or not self._return_exceptions):
-            self._packet.outcomes()  # raises the first exception
+        try:
+            self._send_and_wait()
+            if len(self) and (self._packet.error is not None or not self._return_exceptions):
+                self._packet.outcomes()  # raises the first exception
+        except RayraftError as refusal:
+            hide_library_frames(refusal)
+            raise
 
     def _send_and_wait(self) -> None:
         self._packet.collecting = False

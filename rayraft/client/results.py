@@ -29,13 +29,14 @@ from rayraft.client.process.resumed import resume_tasks
 from rayraft.client.requests.node_errors import NodeErrors, copy_error
 from rayraft.client.trace import CommandTrace
 from rayraft.client.unretrieved import ErrorTracker
-from rayraft.errors import BadCall, CommandTimeout
+from rayraft.errors import BadCall, CommandTimeout, RayraftError
 from rayraft.machine.calls import Raised, decode_results, unwrap_result, warn_once
 from rayraft.machine.pickling.arguments import PLAIN_TYPES
 from rayraft.machine.typed import Value
 from rayraft.util.locks import new_lock
 from rayraft.util.parameters import ANY_DURATION, Duration, normalize_arguments
 from rayraft.util.per_process import current_process
+from rayraft.util.tracebacks import hide_library_frames
 
 if TYPE_CHECKING:
     from rayraft.machine.typed import Result as DeclaredResult
@@ -568,7 +569,11 @@ class Result(DeclaredResult[Value], metaclass=UsageHintMeta):
                 # After a wait shorter than the call's own timeout, the call continues.
                 expired_positions = (self._position,) if timeout >= self._call_timeout_s else ()
                 packet.time_out(expired_positions, timeout)
-        return packet.outcome(self._position)  # type: ignore[no-any-return]
+        try:
+            return packet.outcome(self._position)  # type: ignore[no-any-return]
+        except RayraftError as error:
+            hide_library_frames(error)
+            raise
 
     def __await__(self) -> Generator[Any, None, Value]:
         """Return or raise the same as `result`, without blocking the event loop."""

@@ -110,7 +110,7 @@ class ErrorLog:
         self._counts[method] += 1
         if self._counts[method] <= ERRORS_PER_WINDOW:
             error, frames = (outcome.error(), outcome.frames) if isinstance(outcome, Raised) else (outcome, "")
-            text = f"{type(error).__name__}: {error!s:.2000}"
+            text = f"{type(error).__name__}: {error}"
             if isinstance(error, Elsewhere):
                 text = "a shard refused the call because keys were moving. Wait for its result to learn the outcome"
             log.error("the error of %s() was never retrieved: %s%s", method, text, frames and f"\n{frames}")

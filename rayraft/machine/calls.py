@@ -66,6 +66,7 @@ from rayraft.machine.pickling.yielding_reader import gil_yielding_stream
 from rayraft.machine.sealed import PickleOutline, Sealed, stub_for_class
 from rayraft.util.buffers import LARGE_BYTES, join
 from rayraft.util.parameters import KEY_TTL
+from rayraft.util.tracebacks import is_library_frame
 
 _INLINE_TYPES = PLAIN_TYPES | {Sealed}
 FENCED_CALL_METHOD = "__rayraft_fenced__"  # user commands cannot start with an underscore
@@ -217,10 +218,11 @@ def format_traceback(error: BaseException) -> str:
     if trace is not None:
         trace = trace.tb_next  # skips the frame that caught it
     while trace is not None:
-        code = trace.tb_frame.f_code
-        lines.append(f'  File "{code.co_filename}", line {trace.tb_lineno}, in {code.co_name}')
-        if text := _source_line(trace.tb_frame.f_globals, code.co_filename, trace.tb_lineno):
-            lines[-1] += f"\n    {text}"
+        if not (isinstance(error, RayraftError) and is_library_frame(trace)):
+            code = trace.tb_frame.f_code
+            lines.append(f'  File "{code.co_filename}", line {trace.tb_lineno}, in {code.co_name}')
+            if text := _source_line(trace.tb_frame.f_globals, code.co_filename, trace.tb_lineno):
+                lines[-1] += f"\n    {text}"
         trace = trace.tb_next
     return "\n".join(lines)[-_MAX_TRACEBACK_CHARS:]
 

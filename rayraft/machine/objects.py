@@ -45,6 +45,7 @@ from rayraft.machine.checks.query_check import RECORD_WRITERS, QueryCheck, Query
 from rayraft.machine.code.classes import (
     LoadedClass,
 )
+from rayraft.machine.description import DESCRIBE_CLASS, describe
 from rayraft.machine.disk.disk_dict import DiskDict, check_class_attributes
 from rayraft.machine.disk.rows import CURRENT, RowFault
 from rayraft.machine.guarded_calls import GuardedCalls
@@ -267,6 +268,7 @@ class ObjectMachine:
             READ_PAGE: self.mover.read_page,
             **self.attributes.queries,
             COUNT_PAUSED_RUNS: partial(count_paused_runs, self._object),
+            DESCRIBE_CLASS: partial(describe, self._object, self.instance.marks),
         }
         self._commands |= {
             UPGRADE_COMMAND: self.upgrades.apply,

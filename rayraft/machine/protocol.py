@@ -94,6 +94,10 @@ class StateMachine(Protocol):
     def is_in_memory(self) -> bool:
         """Whether all of the state is in memory. Otherwise a forked child can save and hash it, but not query it."""
 
+    def show_output(self, is_leading: Callable[[int], bool]) -> None:
+        """Let commands print and log only if this node is still leading in the term of their entry."""
+        ...
+
     def watch_results(self, on_result: Callable[[bool], None]) -> None:
         """Call ``on_result`` in `apply` before copying a result that may be large, with whether it is known to be."""
 

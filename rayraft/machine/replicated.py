@@ -4,6 +4,7 @@ import hashlib
 import io
 import struct
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from itertools import count, repeat
 from typing import Any, BinaryIO
@@ -11,6 +12,7 @@ from typing import Any, BinaryIO
 import msgspec
 
 from rayraft.formats.reload_triggers import triggers_to_log
+from rayraft.machine.ambient.output import silent_commands
 from rayraft.machine.ambient.time_zone import use_zone
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.archive_state import ArchiveState, Attach, decode_control
@@ -94,6 +96,8 @@ class ReplicatedMachine:
         "_commands",
         "_has_foreign_rows",
         "_inputs",
+        "_is_leading",
+        "_last_shown_index",
         "_package_changes",
         "_read_environment",
         "_used_packages",
@@ -129,6 +133,8 @@ class ReplicatedMachine:
         # These are used only for a user's class; see `record_outcomes`.
         self.environment: InstalledPackages | None = None
         self.recorder: OutcomeRecorder | None = None
+        self._is_leading: Callable[[int], bool] = lambda term: False
+        self._last_shown_index = 0
         self._read_environment: Callable[[], InstalledPackages] | None = None  # set until recording starts
         self.leader_versions: tuple[int, dict[str, str]] | None = None  # a term, and its leader's package versions
         self._inputs: tuple[object, InstalledPackages] | None = None  # `inputs`, after what it was computed from
@@ -141,6 +147,9 @@ class ReplicatedMachine:
 
     def watch_results(self, on_result: Callable[[bool], None]) -> None:
         self.machine.on_result = on_result
+
+    def show_output(self, is_leading: Callable[[int], bool]) -> None:
+        self._is_leading = is_leading
 
     def record_outcomes(self, read_environment: Callable[[], InstalledPackages]) -> None:
         """Set ``environment`` and ``recorder`` as soon as the class is a user's. rayraft's own use no packages."""
@@ -275,7 +284,7 @@ class ReplicatedMachine:
         lazy_replies = map(self._apply_request, repeat(entry.index), positions, requests)
         if self.machine.has_user_class or batch.seed:  # an upgrade of a built-in class may run a user's migration
             APPLY_CONTEXT.on_outside = self.observer.note_outside
-            with APPLY_CONTEXT.during_users_entry(self.services):
+            with APPLY_CONTEXT.during_users_entry(self.services), self._output_context(entry):
                 replies = with_fixed_limit(partial(list, lazy_replies))
         else:
             set_recursion_headroom()  # so that a deep value overflows at the same depth on every node
@@ -285,6 +294,15 @@ class ReplicatedMachine:
         if self._read_environment is not None and self.machine.has_user_class:  # the entry upgraded a built-in class
             self._start_recording()
         return replies
+
+    def _output_context(self, entry: Entry) -> AbstractContextManager[None]:
+        """Let commands print only on the leader that logged them, which also replies, and only the first time."""
+        if entry.index > self._last_shown_index and self._is_leading(entry.term):
+            self._last_shown_index = entry.index
+            return nullcontext()
+        if APPLY_CONTEXT.rules < RECOVERY_RULES:  # an older command may have stored its own log records
+            return nullcontext()
+        return silent_commands()
 
     def apply_through(self, target: CommandTarget, entry: Entry) -> list[tuple[RequestKey, bytes]]:
         """Like `apply`, but let ``target`` run the commands."""

@@ -5,6 +5,7 @@ from typing import Any, TypeVar
 
 import ray
 
+from rayraft.machine.ambient.output import use_log_levels
 from rayraft.machine.code.fingerprint import Code
 from rayraft.machine.code.migration import NewAttributes, UnpicklableAttributes
 from rayraft.raft.types import Entry, NodeId, SnapshotMeta
@@ -42,6 +43,7 @@ class Node:
     def __init__(self, spec: NodeSpec, runtime: Runtime | None = None, *machine: bytes) -> None:
         if is_ray_worker():
             guard_process_exits(ray.get_runtime_context().get_actor_id())
+            use_log_levels(spec.log_levels)
         start_freezing()
         self.service = NodeService(spec, runtime, *machine)
 

@@ -91,6 +91,7 @@ class NodeSpec:
     start_timeout_s: float = 0.0  # how long to wait for them
     replaces_learner: bool = field(default=False, compare=False)  # ``replaces`` is a learner, so this node stays one
     time_zone: str = field(default="", compare=False)  # of the node whose spec this copies, which a new shard keeps
+    log_levels: Mapping[str, int] = field(default_factory=dict, compare=False)  # of the program that called `start`
 
 
 @between_versions

@@ -186,6 +186,7 @@ class Replica:
             on_divergence,
         )
         self._keepalive = Keepalive(raft, clock, send, has_thread=fork_queries)
+        machine.show_output(lambda term: raft.is_leader and term == raft.term)
         self.applier = EntryApplier(
             raft.log,
             machine,

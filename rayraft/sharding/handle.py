@@ -14,6 +14,7 @@ from functools import cached_property, partial
 from types import TracebackType
 from typing import Any
 
+from rayraft.client.appearance import DocumentedMethod, summarize
 from rayraft.client.config import ClientConfig
 from rayraft.client.handle import (
     Batch,
@@ -49,6 +50,7 @@ from rayraft.sharding.router import Router, Routing
 from rayraft.util.locks import new_lock
 from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
 from rayraft.util.per_process import per_process_lock
+from rayraft.util.tracebacks import hide_library_frames
 from rayraft.versions import stored_with
 
 _COMMON_TAG_HINT = "give them a common {tag}"
@@ -191,8 +193,9 @@ class ShardedHandle(Handle):
         return (ShardedWaitingMethod if is_waiting(self._group, name) else ShardedMethod)(self, name)
 
     def __repr__(self) -> str:
-        groups = len(self._router.routing.handles)
-        return f"<rayraft handle of {self.name!r}, {groups} shard{'s' * (groups > 1)}>"
+        handles = self._router.routing.handles
+        shards = f"{len(handles)} shard{'s' * (len(handles) > 1)}"
+        return f"<rayraft handle of {self.name!r}, {shards}{summarize(provider_of(handles[0]), self._summary)}>"
 
     def __reduce__(self) -> tuple[Callable[..., Handle], tuple[Any, ...]]:
         settings = tuple({name: value for name, value in each.items() if name != "trace"} for each in self._settings)
@@ -236,7 +239,7 @@ def _rebuild(
     return ShardedHandle((), spread, chunked, router, settings)
 
 
-class ShardedMethod:
+class ShardedMethod(DocumentedMethod):
     """One command or query of a `ShardedHandle`."""
 
     __slots__ = ("_chunked", "_handle", "_is_command", "_key_position", "_methods", "_name", "_route", "_router")
@@ -254,6 +257,9 @@ class ShardedMethod:
 
     def _with_key(self, key: IdempotencyKey) -> Any:
         return keyed(self._handle, key)._method(self._name)
+
+    def _describe(self) -> Any:
+        return self._handle._describe()
 
     def _accepts_keys(self) -> bool:
         return accepts_keys(self._handle)
@@ -352,7 +358,11 @@ class ShardedMethod:
         if _open_queries.get() and self._is_command:
             settle_queries(self._router)
         if self._key_position >= len(args):
-            return self._send_with_retry(args, kwargs, waits=True).result()
+            try:
+                return self._send_with_retry(args, kwargs, waits=True).result()
+            except RayraftError as error:
+                hide_library_frames(error)
+                raise
         while True:
             routing = self._router.routing
             owner = routing.shard_by_slot[slot_for_key(args[self._key_position])]

@@ -34,6 +34,7 @@ class LocalGroup:
         self.commands = frozenset(method for method, mark in marks.items() if mark.is_command)
         self.queries = frozenset(marks) - self.commands
         self.sealed = call_metadata(blueprint.cls, marks)
+        self.summary = f"{blueprint.cls.__name__} on 1 node in a sandbox"
         self.should_verify_replay = verify and not blueprint.is_builtin
         self._clock = clock
         self.run_host = LocalWorkers(clock, self.connect)

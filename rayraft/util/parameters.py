@@ -12,8 +12,9 @@ from datetime import datetime, timedelta
 from numbers import Real
 from typing import Any, Final, NamedTuple, cast, overload
 
-from rayraft.errors import BadCall, BadConfiguration
+from rayraft.errors import BadCall, BadConfiguration, RayraftError
 from rayraft.formats.api_names import CURRENT_ARGUMENT_NAMES
+from rayraft.util.tracebacks import hide_library_frames
 
 Duration = float | timedelta  # a number is in seconds
 
@@ -115,7 +116,7 @@ def normalize_arguments[Function: Callable[..., Any]](function: Function) -> Fun
     """Decorate a public function so that it receives each `Duration` in seconds, and each option under one name.
 
     A parameter that the function declares is also accepted by its old name in `CURRENT_ARGUMENT_NAMES`. Arguments that
-    the function does not declare are passed on unchanged.
+    the function does not declare are passed on unchanged. A RayraftError loses rayraft's frames.
 
     Type checkers still see a `Duration` inside the function. Use `to_seconds` where they require a float.
     """
@@ -146,6 +147,9 @@ def normalize_arguments[Function: Callable[..., Any]](function: Function) -> Fun
                 seconds[name] = args[at] = _argument_to_seconds(name, args[at])
         try:
             return function(*args, **kwargs)
+        except RayraftError as error:
+            hide_library_frames(error)
+            raise
         except TypeError as error:
             # Not checked in advance, because some functions work with None or a Decimal without declaring it.
             invalid = [
@@ -155,7 +159,7 @@ def normalize_arguments[Function: Callable[..., Any]](function: Function) -> Fun
                 and not (value is None and name in optional)
                 and not (isinstance(value, datetime) and "datetime" in str(parameters[name].annotation))
             ]
-            if not invalid or isinstance(error, BadCall):
+            if not invalid:
                 raise
             raise ANY_DURATION.error(invalid[0], seconds[invalid[0]]) from error
 

@@ -69,7 +69,8 @@ def test_dir_lists_commands_queries_and_handle_methods(handle: Handle) -> None:
 
 
 def test_handle_exposes_its_group_through_repr_name_and_cluster(handle: Handle, store: Store) -> None:
-    assert repr(handle) == "<rayraft handle of 'store'>"
+    assert str(handle) == "<rayraft handle of 'store'>"
+    assert repr(handle) == "<rayraft handle of 'store': no node responds>"  # this group has no status
     assert handle.name == "store"
     assert handle.cluster is store
 

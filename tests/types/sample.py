@@ -121,6 +121,23 @@ def classes_without_the_base() -> None:
     rayraft.check_determinism(Actor, [])
 
 
+class Undecorated:
+    def add(self, title: str) -> int:
+        return len(title)
+
+
+async def a_class_without_decorators() -> None:
+    handle = rayraft.start(Undecorated, name="undecorated", data_dir="data")
+    assert_type(handle.add("a"), int)
+    await handle.add("a")  # wrong
+    assert isinstance(handle, rayraft.Handle)
+    assert_type(handle.cluster.upgrade(Undecorated), int)
+    assert_type(handle.options(timeout=1).add("a"), int)
+    assert_type(handle.batch(), rayraft.Batch)
+    handle.add(1)  # wrong
+    await handle.add("a")  # wrong
+
+
 def classes_of_rayraft() -> None:
     store = rayraft.start(rayraft.KeyValue, name="kv", data_dir="data")
     assert_type(store.contains("a"), bool)

@@ -9,8 +9,6 @@ from rayraft.machine.calls import decode_node_error
 from rayraft.machine.wire.requests import Status, decode_leader_hint
 from rayraft.raft.types import NO_NODE, NodeId
 
-MAX_REASON_LENGTH = 500  # characters
-
 
 class NodeFailureReason(NamedTuple):
     """Why a node is not serving calls. ``cause`` is None unless it is one of rayraft's own errors."""
@@ -93,7 +91,7 @@ class NodeErrors:
             return str(self.cause)
         nodes_by_text = defaultdict[str, list[str]](list)
         for node, reason in sorted(self.reasons.items()):
-            nodes_by_text[reason.text[:MAX_REASON_LENGTH]].append(str(node))
+            nodes_by_text[reason.text].append(str(node))
         return "; ".join(
             f"node{'s' * (len(nodes) > 1)} {' and '.join(nodes)}: {text}" for text, nodes in nodes_by_text.items()
         )

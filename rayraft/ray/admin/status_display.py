@@ -32,6 +32,19 @@ class StatusDict(dict[int, Any]):
         group = GroupStatus(self)
         return group.node_table(f"group {self._name}", MEMBER_COLUMNS), group.notes()
 
+    def _summary(self) -> str:
+        """Return the class, the number of nodes and their health, for the repr of a handle."""
+        groups = [each for each in self.values() if isinstance(each, dict)] or [self]
+        nodes = [report for group in groups for report in group.values()]
+        reports = [report for report in nodes if not isinstance(report, Exception)]
+        serving = [report for report in reports if report.replica and report.state.value == "running"]
+        leaders = sum(report.replica.role == "leader" for report in serving)
+        health = "healthy" if len(serving) == len(nodes) else f"{len(nodes) - len(serving)} not serving"
+        if leaders < len(groups):
+            health = f"{len(serving)} running, no leader"
+        newest = max(reports, key=lambda report: (bool(report.machine), report.version))
+        return f"{newest.machine} on {len(nodes)} node{'s' * (len(nodes) > 1)}, {health}"
+
     def __repr__(self) -> str:
         from rayraft.util.console import TextConsole
 

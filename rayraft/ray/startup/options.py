@@ -15,6 +15,7 @@ from rayraft.archive.urls import is_url
 from rayraft.client.config import check_timeout
 from rayraft.client.handle import DEFAULT_TIMEOUT_S
 from rayraft.errors import BadConfiguration
+from rayraft.machine.ambient.output import log_levels
 from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.archive_state import ArchiveSettings
 from rayraft.machine.code.classes import attach_sources
@@ -160,6 +161,7 @@ def check_arguments(
         link_ports=settings.link_ports,
         placement=placement,
         data_dir=str(directory),
+        log_levels=log_levels(),
     )
     return StartOptions(template, cls, describe_class(cls), nodes, witnesses, settings, timeout_s=timeout_s)
 

@@ -8,6 +8,7 @@ the previous one. The last entries have no successor yet, so each node also keep
 """
 
 import logging
+import textwrap
 import traceback
 from collections.abc import Iterator
 from typing import get_args
@@ -166,7 +167,7 @@ class ReplayCheck:
         if outcome != NO_ERRORS:
             error = recorder.errors[0][1]
             text = traceback.format_exception_only(error)[0] if index < self._live_from else type(error).__name__
-            self._unconfirmed[index] = outcome, text.strip()[:MAX_ERROR_CHARS]
+            self._unconfirmed[index] = outcome, textwrap.shorten(text, MAX_ERROR_CHARS)
             recorder.errors.clear()
         recorder.record, recorder.commands = None, 0
         if record is not None and record.versions is not None:

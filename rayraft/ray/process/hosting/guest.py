@@ -12,6 +12,7 @@ from functools import partial
 from multiprocessing.connection import Connection
 from typing import Any
 
+from rayraft.machine.ambient.output import use_log_levels
 from rayraft.raft.types import NodeId
 from rayraft.ray.discovery.link_offers import Offer
 from rayraft.ray.node import Node
@@ -124,6 +125,7 @@ def be_node(pipe: Connection, spec: NodeSpec, address: str) -> None:
     host = PipeEnd(pipe, serve)
     runtime = HostedRuntime(host, address)
     threading.Thread(target=_serve_until_closed, args=(host,), name="rayraft-host", daemon=True).start()
+    use_log_levels(spec.log_levels)
     node.set_result(NodeService(spec, runtime))
     threading.Event().wait()
 
