@@ -58,7 +58,7 @@ from rayraft.machine.hashing.digest import digest_of
 from rayraft.machine.paused_runs import describe_pause
 from rayraft.machine.pickling.arguments import pickle_value
 from rayraft.machine.pickling.portable import find_code, load_with_stubs
-from rayraft.machine.pickling.unpickling import loads_result
+from rayraft.machine.pickling.unpickling import LOADS_OVERRIDE, loads_result
 from rayraft.util.parameters import RUN_TIMEOUT, Duration, normalize_arguments
 from rayraft.workflows.deletion import check_deletion, report_deletion, warn_of_lost_jobs
 from rayraft.workflows.effects.children import (
@@ -431,6 +431,7 @@ class Flow(Primitive):
         inherits = parent is not None and parent.is_archived and is_same_group(parent.coordinator, group)
         if inherits or waits_for_archive(group):
             code = code._replace(data=flag_as_archived(code.data))
+        code.classes.follows_script = parent is None and LOADS_OVERRIDE.get() is None  # a run has its own copies
         self._code = code, hash_run_arguments(self._function)
         return self._code
 

@@ -21,11 +21,17 @@ from typing import Any
 from rayraft.errors import BadCall
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.code.canonical import forget_canonical_class
-from rayraft.machine.code.class_parts import DEFINITION_ATTRIBUTE, ClassParts, Definition, PickledClass, definitions_of
+from rayraft.machine.code.class_parts import (
+    DEFINITION_ATTRIBUTE,
+    ClassParts,
+    Definition,
+    PickledClass,
+    as_pickled,
+    definitions_of,
+)
 from rayraft.machine.code.definition import STAMP_ATTRIBUTE
 from rayraft.machine.code.known_prefixes import KnownPrefixes
 from rayraft.machine.code.modules import MAIN_MODULE, is_trusted
-from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.argument_unpickler import ArgumentUnpickler
 from rayraft.machine.pickling.unpickling import ShippedClasses, load_without_prefix, needs_no_class_mapping
 from rayraft.machine.wire.requests import DEFINITION_RULES
@@ -90,7 +96,7 @@ class ArgumentClasses:
         if any(DEFINITION_ATTRIBUTE not in vars(cls) and self._shipped.get(_name(cls)) is not cls for cls in classes):
             for cls in (each for each in classes if DEFINITION_ATTRIBUTE in vars(each)):
                 type.__delattr__(cls, DEFINITION_ATTRIBUTE)
-            saved = [*zip(_definitions([*map(_as_pickled, classes)]), classes, strict=True)]
+            saved = [*zip(_definitions([*map(as_pickled, classes)]), classes, strict=True)]
         self.restore(saved)
 
     def collect(self, upgraded: Iterable[type] = ()) -> None:
@@ -103,7 +109,7 @@ class ArgumentClasses:
             definition, cls = entry
             return self._shipped.get(_name(cls), cls) is not cls, definition, vars(cls).get(STAMP_ATTRIBUTE, ())
 
-        entries = sorted(zip(_definitions([*map(_as_pickled, classes)]), classes, strict=True), key=order)
+        entries = sorted(zip(_definitions([*map(as_pickled, classes)]), classes, strict=True), key=order)
         # The methods of a dataclass with slots refer to a namesake, which a snapshot replaces with the shipped class.
         self.restore([(definition, self._shipped.get(_name(cls), cls)) for definition, cls in entries])
 
@@ -200,7 +206,7 @@ class ArgumentClasses:
 
     def _refuse_namesakes(self, new_classes: list[tuple[Definition, PickledClass]]) -> None:
         conflicts = [
-            (given.cls, ClassParts(*given).differences(ClassParts(*_as_pickled(cls))))
+            (given.cls, ClassParts(*given).differences(ClassParts(*as_pickled(cls))))
             for definition, given in new_classes
             for stored, cls in self._classes.items()
             if (stored.module, stored.qualified_name) == (definition.module, definition.qualified_name)
@@ -216,9 +222,9 @@ def _refusal(cls: type, differences: list[str], owner_name: str) -> BadCall:
     remedy = "Give yours another name, or move it to a module that the nodes can import"
     if cls.__module__ == MAIN_MODULE:
         remedy = (
-            f"To use yours for the stored instances too, call handle.cluster.upgrade({owner_name}) from a script or "
-            f"notebook that defines {name} at its top level. To keep both, give yours another name. If a value differs "
-            "between calls or runs, keep it on the instance"
+            f"To use yours for the stored instances too, pass upgrade=True to start, or call handle.cluster.upgrade("
+            f"{owner_name}), in a script or notebook that defines {name} at its top level. To keep both, give yours "
+            "another name. If a value differs between calls or runs, keep it on the instance"
         )
     return BadCall(
         f"the class {name} in this call differs from the {name} that the group has stored (in {parts}), and a group "
@@ -249,16 +255,11 @@ def _definitions(classes: list[PickledClass]) -> list[Definition]:
     return definitions_of(classes, [ClassParts(*each) for each in classes])
 
 
-def _as_pickled(cls: type) -> PickledClass:
-    _, _, (attributes, _), *_ = cloudpickle_private.dynamic_class_reduce(cls)
-    return PickledClass(cls, attributes)
-
-
 def _sentinel_pairs(classes: Mapping[str, PickledClass], matches: Mapping[str, type | None]) -> list[tuple[Any, Any]]:
     """Pair each sentinel of a pickle's classes with the one that the methods of the stored class compare with."""
     pairs: list[tuple[Any, Any]] = []
     for class_id, match in matches.items():
         if match is not None and (given := ClassParts(*classes[class_id]).sentinels):
-            stored = ClassParts(*_as_pickled(match)).sentinels
+            stored = ClassParts(*as_pickled(match)).sentinels
             pairs += [(given[part], stored[part]) for part in given if part in stored]
     return pairs

@@ -48,6 +48,11 @@ class PickledClass(NamedTuple):
     attributes: dict[str, Any]
 
 
+def as_pickled(cls: type) -> PickledClass:
+    _, _, (attributes, _), *_ = cloudpickle_private.dynamic_class_reduce(cls)
+    return PickledClass(cls, attributes)
+
+
 class Definition(NamedTuple):
     module: str
     qualified_name: str
@@ -61,7 +66,7 @@ class ClassParts:
     """
 
     def __init__(self, cls: type, attributes: Mapping[str, Any]) -> None:
-        self.qualified_name = _qualified_name(cls, attributes)
+        self.qualified_name = scoped_name(cls, attributes)
         self.sentinels: dict[str, Any] = {}
         self.references: list[type] = [type(cls), *cls.__bases__]
         self._own_modules = MAIN_MODULE, cls.__module__
@@ -235,7 +240,7 @@ def _fields(attributes: Mapping[str, Any]) -> list[Any]:
     return fields
 
 
-def _qualified_name(cls: type, attributes: Mapping[str, Any]) -> str:
+def scoped_name(cls: type, attributes: Mapping[str, Any]) -> str:
     """Return a class's name with its enclosing scopes. A pickle keeps these only in an enum, a method or a schema."""
     if issubclass(cls, Enum):
         return cls.__qualname__

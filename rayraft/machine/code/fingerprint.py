@@ -2,6 +2,7 @@
 
 import ast
 import dis
+import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import cache, cached_property
 from itertools import islice
@@ -18,11 +19,12 @@ from rayraft.machine.code.functions import (
 )
 from rayraft.machine.code.modules import MAIN_MODULE, Source, modules_of_from_import
 from rayraft.machine.code.varying_values import instance_counters, varies_without_edits
+from rayraft.machine.hashing.content import PACKAGES_HASHED_BY_CONTENT
 from rayraft.machine.hashing.digest import digest_of
 from rayraft.machine.pickling.arguments import PLAIN_TYPES
 from rayraft.machine.user_class import without_ray_remote
 
-type PartHashes = tuple[str, str]  # (hash of a function or value, hash of the source that defines the value)
+type PartHashes = tuple[str, str]  # (hash of a function or value, hash of the value's source or public content)
 MAX_HASHED_ITEMS = 10_000  # a larger value is compared by its source, if available
 _HELD_BY = " held by "  # separates the name of a part from the class or function in a value that leads to it
 _IMPLICIT_ATTRIBUTES = {"__dict__", "__doc__", "__firstlineno__", "__module__", "__qualname__", "__static_attributes__"}
@@ -266,15 +268,23 @@ class _ClassFingerprinter:
         text = self._source_hashes(module).values.get(name, "") if module in self._sources else ""
         if not text and varies_without_edits(value):  # a notebook has no source that would show it to be unedited
             return _hash(value), type(value).__name__
-        many = (
-            text and hasattr(value, "__len__") and not isinstance(value, (str, bytes)) and len(value) > MAX_HASHED_ITEMS
-        )
+        if not text and type(value) not in PLAIN_TYPES:
+            return _hash(value), _hash(value, self._without_private_state)
+        many = hasattr(value, "__len__") and not isinstance(value, (str, bytes)) and len(value) > MAX_HASHED_ITEMS
         return ("" if many else _hash(value)), text
 
+    def _without_private_state(self, value: Any) -> Any:
+        """A library's object, such as a logger, counts only by its type, unless it is a value or a model."""
+        cls = type(value)
+        if self._is_user_code(cls) or _top_level_package(cls) in sys.stdlib_module_names:
+            return value
+        has_content = {*map(_top_level_package, cls.__mro__)} & {"enum", *PACKAGES_HASHED_BY_CONTENT}
+        return _hash(value) if has_content or cls.__eq__ is not object.__eq__ else cls.__name__
 
-def _hash(value: Any) -> str:
+
+def _hash(value: Any, stand_in: Callable[[Any], Any] | None = None) -> str:
     try:
-        return digest_of(value).hex()
+        return digest_of(value, stand_in).hex()
     except Exception:
         return type(value).__name__
 

@@ -11,9 +11,11 @@ from types import ModuleType
 from typing import Any, NamedTuple
 
 from rayraft.machine.code.canonical import canonical_classes
+from rayraft.machine.code.class_parts import ClassParts, as_pickled
 from rayraft.machine.code.classes import LoadedClass, code_of
 from rayraft.machine.code.fingerprint import code_digest
 from rayraft.machine.code.former_names import ModuleAndName, classes_by_former_name, former_names
+from rayraft.machine.code.layout import declared_attributes
 from rayraft.machine.code.modules import MAIN_MODULE, is_user_module
 from rayraft.machine.hashing.digest import digest_of
 from rayraft.machine.pickling.unpickling import ShippedClasses
@@ -28,6 +30,8 @@ class StoredClasses(NamedTuple):
     in_modules: frozenset[ModuleAndName]  # the classes of the stored modules
     aliases: dict[ModuleAndName, ModuleAndName]  # the current name for each former one
     in_scripts: dict[str, str]  # by name: the `definition_digest` if the class is stored with the group's, or else ""
+    in_code: frozenset[ModuleAndName] = frozenset()  # the classes that the group's class refers to
+    of_arguments: frozenset[tuple[str, bytes]] = frozenset()  # the `_argument_version` of each class that calls stored
 
 
 def class_key(cls: type) -> ModuleAndName:
@@ -65,7 +69,7 @@ def shipped_classes(names: ShippedClasses) -> list[type]:
     return _with_nested([*names.values(), *(cls for cls in defined if overlay and cls.__module__ in overlay.sources)])
 
 
-def list_stored_classes(loaded: LoadedClass, others: Iterable[type]) -> StoredClasses:
+def list_stored_classes(loaded: LoadedClass, others: list[type]) -> StoredClasses:
     """List a node's classes without traversing its state. Some of them may have no objects."""
     if loaded.cls.__module__.startswith("rayraft."):  # these keep users' values pickled
         return StoredClasses(loaded.cls.__module__, frozenset(), {}, {})
@@ -80,7 +84,13 @@ def list_stored_classes(loaded: LoadedClass, others: Iterable[type]) -> StoredCl
         frozenset(class_key(cls) for cls in shipped if cls.__module__ != MAIN_MODULE),
         aliases,
         {name: digest for name, digest in in_scripts.items() if (MAIN_MODULE, name) not in aliases},
+        frozenset(map(class_key, code_of(loaded.cls)[0])),
+        frozenset(_argument_version(cls) for cls in others if cls.__module__ == MAIN_MODULE),
     )
+
+
+def _argument_version(cls: type) -> tuple[str, bytes]:
+    return cls.__name__, ClassParts(*as_pickled(cls)).digest()
 
 
 def find_successors(cls: type, stored: StoredClasses) -> dict[ModuleAndName, type]:
@@ -92,6 +102,14 @@ def find_successors(cls: type, stored: StoredClasses) -> dict[ModuleAndName, typ
     imported = _classes_of(each for each in script if isinstance(each, ModuleType) and is_user_module(each.__name__))
     in_driver = _with_nested([*script, *imported])
     has_left_script = stored.group_module == MAIN_MODULE != cls.__module__
+    added = [each for each in by_value if each.__module__ == MAIN_MODULE and each.__name__ not in stored.in_scripts]
+
+    def is_left_over(old: type) -> bool:
+        """A notebook keeps a renamed class under its old name, with the classes that it used at that time."""
+        may_be_renamed = class_key(old) in stored.in_code and any(_fields(old) <= _fields(new) for new in added)
+        used = [each for each in code_of(old)[0] if each.__module__ == MAIN_MODULE]
+        redefined = ((_attribute(sys.modules[MAIN_MODULE], each.__qualname__) or each) not in used for each in used)
+        return may_be_renamed or any(redefined)
 
     def successor(name: ModuleAndName) -> type | None:
         if (known := resolved.get(name) or _declared_successor(name)) is not None:
@@ -105,7 +123,9 @@ def find_successors(cls: type, stored: StoredClasses) -> dict[ModuleAndName, typ
         unmoved = [each for each in local if each.__module__ == MAIN_MODULE]
         if has_left_script and shipped:  # a notebook still has the definitions that were copied to the module
             return _only([*shipped, *(each for each in unmoved if _layout(each) != _layout(shipped[0]))])
-        return _only(unmoved or [*shipped, *(each for each in local if is_user_module(each.__module__))])
+        if unmoved:
+            return _only([each for each in unmoved if not is_left_over(each)])
+        return _only([*shipped, *(each for each in local if is_user_module(each.__module__))])
 
     current = {(MAIN_MODULE, name): (MAIN_MODULE, name) for name in stored.in_scripts} | stored.aliases
     current |= {name: name for name in stored.in_modules if "." in name[1] and _declared_successor(name)}
@@ -115,12 +135,18 @@ def find_successors(cls: type, stored: StoredClasses) -> dict[ModuleAndName, typ
 
 def changed_classes(stored: StoredClasses, successors: Mapping[ModuleAndName, type]) -> list[str]:
     """Return the script classes that have moved or were edited, among those that the group's class does not use."""
-    return [
-        name
-        for name, digest in sorted(stored.in_scripts.items())
-        if (new := successors.get((MAIN_MODULE, name))) is not None
-        and (class_key(new) != (MAIN_MODULE, name) or digest not in ("", definition_digest(new)))
-    ]
+
+    def has_changed(name: str, new: type) -> bool:
+        if class_key(new) != (MAIN_MODULE, name) or stored.in_scripts[name] not in ("", definition_digest(new)):
+            return True
+        return name in dict(stored.of_arguments) and _argument_version(new) not in stored.of_arguments
+
+    current = {name: successors.get((MAIN_MODULE, name)) for name in sorted(stored.in_scripts)}
+    return [name for name, new in current.items() if new is not None and has_changed(name, new)]
+
+
+def _fields(cls: type) -> set[str]:
+    return {*declared_attributes(cls), *getattr(cls, "_member_map_", ())}
 
 
 def _classes_of(modules: Iterable[ModuleType]) -> list[type]:

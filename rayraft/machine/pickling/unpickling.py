@@ -11,7 +11,7 @@ modules and its script.
 | `_StateUnpickler` | Snapshots, on a node | Also rebuilt if that class derives from another copy of its base |
 | `ArgumentUnpickler` | Arguments and moved rows, on a node | Replaced with the one that the group has stored |
 | `CallUnpickler` | Calls to validate or route, and old logs | Reused if it is in use, and updated only by a command |
-| `ResultUnpickler` | Results, on a client | Matched with a class of the same shape in the client's script |
+| `ResultUnpickler` | Results, on a client | Replaced with the class that the script now has, if that fits |
 
 cloudpickle loads such a class in two steps, both of which are intercepted: it creates an empty `Skeleton`, and later
 sets its attributes. Classes can be compared only after the second step, when instances may already exist. So a call or
@@ -25,20 +25,21 @@ import io
 import pickle
 import re
 import sys
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
-from functools import partial
+from functools import partial, reduce
 from operator import is_
 from typing import Any, BinaryIO, NamedTuple, cast, get_origin
 
 from rayraft.errors import RayraftError, Unreadable
 from rayraft.formats.actor_handles import legacy_builtin_type
 from rayraft.machine.code.canonical import canonicalize, is_in_use, is_live_in_dry_run, is_original, set_class_state
-from rayraft.machine.code.class_parts import DEFINITION_ATTRIBUTE
+from rayraft.machine.code.class_parts import DEFINITION_ATTRIBUTE, scoped_name
 from rayraft.machine.code.former_names import ModuleAndName, classes_by_former_name, former_names, moved_class_hint
 from rayraft.machine.code.modules import MAIN_MODULE, Overlay
 from rayraft.machine.code.purpose import Purpose
+from rayraft.machine.hashing.digest import digest_of
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.buffer_streams import Part, PartStream
 from rayraft.machine.pickling.by_value import original_class
@@ -251,7 +252,7 @@ def _bindings_of(exports: Sequence[Any]) -> list[Any]:
     """Return what the names of the exported classes refer to, and their attributes, which other results may set."""
     bindings: list[Any] = []
     for cls in (each for each in exports if isinstance(each, type)):
-        bindings += _lookup_in_main_module(cls.__name__), _imported_class((cls.__module__, cls.__name__))
+        bindings += _lookup_in_main_module(cls.__qualname__), _imported_class((cls.__module__, cls.__name__))
         bindings += vars(cls).values()
     return bindings
 
@@ -516,12 +517,14 @@ class ResultUnpickler(ClassMappingUnpickler):
         (module, name), class_id = skeleton.name, skeleton.class_id
         tracked = cloudpickle_private.tracked_class(class_id)
         if tracked is not None and (is_original(tracked) or tracked is _lookup_in_main_module(name)):
-            return tracked
+            return current_class(tracked)
         bound_when_matched, own = self._local_classes.get(class_id, (None, None))
         is_known = class_id in self._local_classes and bound_when_matched is _lookup_in_main_module(name)
         if is_known and own is not None:
-            return own
-        made = original_class(class_id or "") or super()._create_class(skeleton)
+            return current_class(own)
+        if (original := original_class(class_id or "")) is not None:
+            return current_class(original)
+        made: type = super()._create_class(skeleton)
         if module == MAIN_MODULE and not is_known and made is not _lookup_in_main_module(name):
             self._new_classes_by_id[class_id] = made
         return made
@@ -536,7 +539,7 @@ class ResultUnpickler(ClassMappingUnpickler):
             self._local_classes.clear()
         is_foreign = self.has_foreign_code
         matches = {
-            class_id: (_lookup_in_main_module(made.__name__), next(_matching_classes(made, is_foreign), None))
+            class_id: (_lookup_in_main_module(made.__name__), _matching_class(made, is_foreign))
             for class_id, made in self._new_classes_by_id.items()
             if id(made) not in self._incomplete
         }
@@ -544,34 +547,46 @@ class ResultUnpickler(ClassMappingUnpickler):
         return any(own is not None for _, own in matches.values())
 
 
-def _lookup_in_main_module(name: str) -> Any:
-    return getattr(sys.modules.get(MAIN_MODULE), name, None)
+def _lookup_in_main_module(path: str) -> Any:
+    return reduce(lambda owner, name: getattr(owner, name, None), path.split("."), sys.modules.get(MAIN_MODULE))
 
 
-def _matching_classes(made: type, is_foreign: bool) -> Iterator[type]:
-    """Yield this process's classes, from its script or from a task, with the same name and shape as ``made``."""
-    here = [_lookup_in_main_module(made.__name__), *cloudpickle_private.tracked_classes()]
-    if "__slots__" in vars(made) and hasattr(made, "__setstate__"):
-        # A frozen dataclass with slots has a namesake without them, which cannot load its instances.
-        here = [cls for cls in here if hasattr(cls, "__setstate__")]
-    has_fields = bool(annotations_of(made))  # stored pickles of 3.14 may lack them
-    structure = _portable_class_structure if is_foreign else partial(_class_structure, has_fields=has_fields)
-    shape = structure(made)
-    others = (cls for cls in here if isinstance(cls, type) and cls is not made and cls.__name__ == made.__name__)
-    return (cls for cls in others if structure(cls) == shape)
+def current_class(cls: type, is_foreign: bool = False) -> type:
+    """Return the class that the script now binds to the name of ``cls`` if it can load its objects, or else ``cls``."""
+    bound = _lookup_in_main_module(cls.__qualname__)
+    if bound is cls:
+        return cls
+    if cls.__qualname__ == cls.__name__:  # a copy has lost its enclosing classes
+        bound = _lookup_in_main_module(scoped_name(cls, vars(cls)))
+    return bound if isinstance(bound, type) and _can_load(bound, cls, is_foreign) else cls
 
 
-def _class_structure(cls: type, has_fields: bool) -> Any:
-    """Return a class's name, members and fields. Method bodies are ignored, since a client may have edited them."""
-    code = getattr(vars(cls).get("__init__"), "__code__", None)
-    made_of = (code.co_varnames, code.co_names) if code is not None else None
-    fields = list(annotations_of(cls)) if has_fields else []
-    return _names_in_class(cls), made_of, fields
+def _matching_class(made: type, is_foreign: bool) -> type | None:
+    """Return the script's class for ``made``, or else a class of this process, such as a task's, with its members."""
+    if (current := current_class(made, is_foreign)) is not made:
+        return current
+    others = (cls for cls in cloudpickle_private.tracked_classes() if isinstance(cls, type) and cls is not made)
+    namesakes = (cls for cls in others if cls.__qualname__ == made.__qualname__ and _members(cls) == _members(made))
+    return next((cls for cls in namesakes if _can_load(cls, made, is_foreign)), None)
 
 
-def _portable_class_structure(cls: type) -> Any:
-    """Like `_class_structure`, but the same in every version of Python, each of which generates other methods."""
-    return _names_in_class(cls), _declared_fields(cls) or _constructor_outline(cls)
+def _can_load(cls: type, stored: type, is_foreign: bool) -> bool:
+    """Return whether the objects of ``stored`` mean the same with ``cls``. Methods may differ, and enums may grow."""
+    has_fields = bool(annotations_of(stored))  # stored pickles of 3.14 may lack them
+
+    def layout(each: type) -> Any:
+        names = each.__module__, each.__name__, [base.__name__ for base in each.__bases__]
+        slots = {*vars(each).get("__slots__", ())}
+        if is_foreign:  # each version of Python generates other methods
+            return names, slots, _declared_fields(each) or _constructor_outline(each)
+        code = getattr(vars(each).get("__init__"), "__code__", None)
+        return names, slots, code and (code.co_varnames, code.co_names), has_fields and [*annotations_of(each)]
+
+    return layout(cls) == layout(stored) and _enum_values(stored) <= _enum_values(cls)
+
+
+def _enum_values(cls: type) -> set[tuple[str, bytes]]:
+    return {(name, digest_of(member._value_)) for name, member in getattr(cls, "_member_map_", {}).items()}
 
 
 def _constructor_outline(cls: type) -> Any:
@@ -587,7 +602,6 @@ def _declared_fields(cls: type) -> list[str]:
     return [name for table in tables if isinstance(table, (dict, tuple)) for name in table]
 
 
-def _names_in_class(cls: type) -> Any:
-    members = {name for name in vars(cls) if not (name.startswith("_") and name.endswith("_"))} - {"_abc_impl"}
-    members.update(vars(cls).get("__slots__", ()))  # a by-value copy lacks their descriptors
-    return cls.__module__, cls.__qualname__, [base.__name__ for base in cls.__bases__], members
+def _members(cls: type) -> set[str]:
+    names = {name for name in vars(cls) if not (name.startswith("_") and name.endswith("_"))}
+    return names - {"_abc_impl", *vars(cls).get("__slots__", ())}  # a by-value copy lacks the descriptors of slots

@@ -25,6 +25,7 @@ from rayraft.machine.pickling.unpickling import (
     ClassMappingUnpickler,
     ResultUnpickler,
     Skeleton,
+    current_class,
     loads_with_unpickler,
 )
 from rayraft.workflows.values.stored_modules import PrivateModules
@@ -85,6 +86,7 @@ class Classes:
         self.copied_modules: Collection[str] = ()  # this process's modules that the run's code has by value
         self.private_modules: PrivateModules | None = None  # if this process has another version of the run's modules
         self.namespace: Mapping[str, Any] = {}  # the function's globals, used if it cannot be pickled
+        self.follows_script = False  # whether a class that a notebook defines again replaces the registered one
         self._by_name: dict[ClassKey, type] = {}
 
     def copy(self) -> Classes:
@@ -132,7 +134,9 @@ class Classes:
             cls = self.namespace.get(qualname)
         if cls is None and self.private_modules is not None:
             cls = self.private_modules.find(module, qualname)
-        return cls if isinstance(cls, type) else None
+        if not isinstance(cls, type):
+            return None
+        return current_class(cls) if self.follows_script else cls
 
     def private_name_of(self, obj: Any) -> ImportedGlobal | None:
         """Return the name of one of the `private_modules`, or of a class or a function that they define."""
