@@ -6,7 +6,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 
 from rayraft.client.process.identity import has_exited
@@ -97,10 +97,9 @@ class NodeLifecycle:
             set_niceness(spec.niceness)
         sys.setrecursionlimit(RECURSION_LIMIT)
         self.thread = ObjectThread("rayraft-node")  # builds or loads the object, and then runs the loop
-        self.thread.run(self._open)
+        self._open()
         # Loading a class swaps modules, so `report` must not do it while another thread imports them.
-        find_methods = partial(_declared_methods, self.disk.spec.machine)
-        self.initial_methods = self.thread.run(find_methods) if self.machine is None else {}
+        self.initial_methods = self._declared_methods() if self.machine is None else {}
         if self._may_recover():
             threading.Thread(target=self._open_again, name="rayraft-open", daemon=True).start()
 
@@ -145,19 +144,39 @@ class NodeLifecycle:
                 if self.disk.spec.launch:
                     record_previous_holder(self.disk.spec.directory, has_exited)
                 with self._holding_lease():
-                    loop = self._open_log(identity, self._load_machine(identity), create=False)
-                self._serve(loop, identity)
+                    machine = self._load_machine(identity)
+                    loop = self.thread.run(partial(self._open_log, identity, machine, create=False))
+                self.thread.run(partial(self._serve, loop, identity))
         except Exception as error:
             self.fail(error)
 
     def _load_machine(self, identity: Identity) -> NodeMachine:
         """Return a blank machine of the stored class. If it cannot load its state, the caller's class may."""
         given = self.disk.spec.machine
-        machine = self.disk.load_machine(identity)
+        machine = self._with_initial_class(partial(self.disk.load_machine, identity))
         if given != self.disk.spec.machine:
             # By the time of a restart, the group may have been upgraded to a newer class than the caller's.
             machine.snapshots.given_class = lambda: b"" if self._runtime.was_restarted() else given
         return machine
+
+    def _declared_methods(self) -> dict[str, bool]:
+        try:
+            cls, *_ = self._with_initial_class(partial(open_initial_class, self.disk.spec.machine))
+        except ClassNotLoadable:  # reported by `format`, or when the disk is opened
+            return {}
+        return command_flags(marked_methods(cls))
+
+    def _with_initial_class[Result](self, load: Callable[[], Result]) -> Result:
+        """Return ``load()``, which imports the initial class's modules.
+
+        They run on the object's thread, because they may make settings for one thread, such as a decimal precision. If
+        they fail there, they run on the main thread, which creates the node: only that one may set a signal handler.
+        """
+        try:
+            return self.thread.run(load)
+        except ClassNotLoadable:
+            open_initial_class(self.disk.spec.machine)
+            return self.thread.run(load)
 
     def _open_log(self, identity: Identity, machine: NodeMachine, *, create: bool) -> RaftLoop:
         try:
@@ -288,7 +307,7 @@ class NodeLifecycle:
                 with self.transition_lock, contextlib.suppress(DiskFailed):
                     if self._may_recover():  # it may have been stopped or removed meanwhile
                         self.disk.make_room()
-                        self.thread.run(self._open)
+                        self._open()
                         backoff.attempts += 1
 
     # --- shutdown -----------------------------------------------------------------------------------------------------
@@ -332,11 +351,3 @@ class NodeLifecycle:
         """Release the lease, unless the node thread is hung and could still write."""
         if self._lease is not None and (self.loop is None or self.loop.stopped.is_set()):
             self._lease.release()
-
-
-def _declared_methods(founding: bytes) -> dict[str, bool]:
-    try:
-        cls, *_ = open_initial_class(founding)
-    except ClassNotLoadable:  # reported by `format`, or when the disk is opened
-        return {}
-    return command_flags(marked_methods(cls))

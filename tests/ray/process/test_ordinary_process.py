@@ -1,5 +1,7 @@
 """An object lives on one thread, under one recursion limit, on a node and in a sandbox."""
 
+import decimal
+import importlib
 import sqlite3
 import sys
 import threading
@@ -23,6 +25,17 @@ from tests.disks.support import Order, numbers_of, solo_spec
 from tests.support import until
 
 SAVING, MAY_SAVE = threading.Event(), threading.Event()
+CONFIGURING_MODULE = """
+import decimal, signal, rayraft
+{}
+
+class Digits:
+    def change(self): ...
+
+    @rayraft.query
+    def all(self):
+        return [decimal.getcontext().prec]
+"""
 
 
 class Unsaved:
@@ -131,3 +144,30 @@ def test_node_that_cannot_fork_saves_and_loads_on_its_own_thread_and_stays_respo
     with running(tmp_path) as node:
         assert numbers_of(node) == [RECURSION_LIMIT]
         assert node.digest()[1] == digest
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("statement", "digits"),
+    [("signal.signal(signal.SIGUSR1, signal.getsignal(signal.SIGUSR1))", 28), ("decimal.getcontext().prec = 6", 6)],
+)
+def test_module_may_set_a_signal_handler_or_configure_its_thread_when_imported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, statement: str, digits: int
+) -> None:
+    name = f"configuring_{digits}"  # a node keeps the source of each module that it has loaded
+    (tmp_path / f"{name}.py").write_text(CONFIGURING_MODULE.format(statement))
+    monkeypatch.syspath_prepend(tmp_path)
+    with decimal.localcontext():
+        machine = cloudpickle.dumps((importlib.import_module(name).Digits, (), {}))
+    spec = replace(solo_spec(Order(directory=str(tmp_path / "node-1"))), machine=machine)
+    for is_new in (True, False):
+        del sys.modules[name]
+        node = NodeService(spec)
+        try:
+            if is_new:
+                node.format("c1", (1,))
+                node.seal()
+            assert numbers_of(node) == [digits]
+        finally:
+            node.stop()
+    del sys.modules[name]
