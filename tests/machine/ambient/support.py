@@ -33,6 +33,7 @@ class Node:
 
     def __init__(self, prepare: Callable[[], object] = int) -> None:
         self.machine = ReplicatedMachine(ObjectMachine(Runner, (prepare,)))
+        self.machine.show_output(is_leading=lambda term: True)
         self.index = 1
 
     def run(
