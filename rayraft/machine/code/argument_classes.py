@@ -222,9 +222,9 @@ def _refusal(cls: type, differences: list[str], owner_name: str) -> BadCall:
     remedy = "Give yours another name, or move it to a module that the nodes can import"
     if cls.__module__ == MAIN_MODULE:
         remedy = (
-            f"To use yours for the stored instances too, pass upgrade=True to start, or call handle.cluster.upgrade("
-            f"{owner_name}), in a script or notebook that defines {name} at its top level. To keep both, give yours "
-            "another name. If a value differs between calls or runs, keep it on the instance"
+            f"To use yours for the stored instances too, call handle.cluster.upgrade({owner_name}) from a script or "
+            f"notebook that defines {name} at its top level. To keep both, give yours another name. If a value differs "
+            "between calls or runs, keep it on the instance"
         )
     return BadCall(
         f"the class {name} in this call differs from the {name} that the group has stored (in {parts}), and a group "

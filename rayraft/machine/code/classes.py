@@ -142,8 +142,14 @@ def _pickle_with_sources(
 def code_of(cls: type) -> tuple[list[type], Iterable[str]]:
     """Return the classes that a pickle of ``cls`` contains, and the modules that would be stored with it."""
     classes: list[type] = []
+
+    def visit(obj: Any) -> tuple[Any, ...] | None:
+        if isinstance(obj, type):
+            classes.append(obj)
+        return (object, ()) if isinstance(obj, io.IOBase) else None  # on a node, a logger writes to a file
+
     try:
-        sources = _pickle_with_sources(cls, cls, lambda obj: classes.append(obj) if isinstance(obj, type) else None)[2]
+        sources = _pickle_with_sources(cls, cls, visit)[2]
     except Exception:  # `pack_class` reports this
         return [], ()
     return classes, sources

@@ -275,7 +275,7 @@ class _ClassFingerprinter:
 
     def _without_private_state(self, value: Any) -> Any:
         """A library's object, such as a logger, counts only by its type, unless it is a value or a model."""
-        cls = type(value)
+        cls: Any = type(value)
         if self._is_user_code(cls) or _top_level_package(cls) in sys.stdlib_module_names:
             return value
         has_content = {*map(_top_level_package, cls.__mro__)} & {"enum", *PACKAGES_HASHED_BY_CONTENT}

@@ -565,7 +565,7 @@ def _matching_class(made: type, is_foreign: bool) -> type | None:
     """Return the script's class for ``made``, or else a class of this process, such as a task's, with its members."""
     if (current := current_class(made, is_foreign)) is not made:
         return current
-    others = (cls for cls in cloudpickle_private.tracked_classes() if isinstance(cls, type) and cls is not made)
+    others = [cls for cls in cloudpickle_private.tracked_classes() if isinstance(cls, type) and cls is not made]
     namesakes = (cls for cls in others if cls.__qualname__ == made.__qualname__ and _members(cls) == _members(made))
     return next((cls for cls in namesakes if _can_load(cls, made, is_foreign)), None)
 

@@ -1,11 +1,13 @@
 """A notebook keeps its earlier classes, but results and upgrades use those that it has now."""
 
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from rayraft.errors import UpgradeFailed
 from rayraft.machine.calls import decode_results, encode_call, unwrap_result
+from rayraft.machine.code.classes import code_of
 from rayraft.machine.code.fingerprint import edited_parts, fingerprint_class
 from rayraft.machine.pickling.argument_pickler import pickle_sealed
 from rayraft.machine.pickling.unpickling import loads_result
@@ -89,6 +91,12 @@ def test_a_renamed_stored_class_is_refused_until_it_declares_its_former_name(not
     notebook.run_cell("@rayraft.renamed_from('__main__.Item')\n" + renamed)
     notebook.upgrade()
     assert notebook.has("Article('tea')")
+
+
+def test_the_classes_in_code_are_found_although_it_logs_to_a_file(notebook: Deployment, tmp_path: Path) -> None:
+    notebook.run_script(DATACLASS + STORE + USES_ITEM.replace("Item", "LOG, Item"))
+    with (tmp_path / "log").open("a") as notebook.script["LOG"]:
+        assert notebook.script["Item"] in code_of(notebook.script["Store"])[0]
 
 
 def test_a_stored_class_may_leave_the_code_without_a_replacement(notebook: Deployment) -> None:
