@@ -1,4 +1,4 @@
-"""Admin commands for a group: `restart`, `upgrade`, `snapshot`, `shutdown` and `forget`."""
+"""Admin commands for a group: `restart`, `upgrade`, `snapshot`, `shutdown`, `start`, `destroy` and `forget`."""
 
 import json
 from pathlib import Path
@@ -13,6 +13,7 @@ from rayraft.cli.common import (
     GroupNameArgument,
     JsonFlag,
     RayAddressOption,
+    SkipConfirmationFlag,
     TimeoutOption,
     command,
     echo,
@@ -24,9 +25,15 @@ from rayraft.cli.common import (
 from rayraft.cli.progress import progress_line
 from rayraft.errors import BadConfiguration
 from rayraft.ray.admin.cluster import forget as forget_object
+from rayraft.ray.admin.deadlines import deadline
 from rayraft.ray.admin.environments import checked_runtime_env
+from rayraft.ray.discovery.registry import locate_object
 from rayraft.ray.session import ray_session
+from rayraft.ray.sharding.cluster import ShardedCluster
 from rayraft.ray.sharding.object_cluster import find_groups, find_object, shut_down_object
+from rayraft.ray.startup.options import resolve_data_dir
+from rayraft.ray.startup.resuming import resume
+from rayraft.sharding.layout import check_group_name
 from rayraft.util.console import plain
 from rayraft.util.text import decode_text
 
@@ -168,7 +175,8 @@ def shutdown(
 ) -> None:
     """Stop a group and keep its data on disk.
 
-    To start the group again with all its data, call rayraft.start with the same name and data_dir.
+    To start the group again with all its data, run `rayraft start`, or call rayraft.start with the same name and
+    data_dir.
 
     The nodes first take a snapshot, so that the next start replays nothing and may use other packages. If they cannot,
     the group still stops, with a warning, and "snapshot" is false in the output of --json.
@@ -184,6 +192,55 @@ def shutdown(
         print_json({"name": name, "snapshot": has_snapshot})
     else:
         echo(f"{name} is shut down{'' if has_snapshot else ' without a snapshot'}; its data directories are kept")
+
+
+DataDirOption = Annotated[
+    str | None,
+    typer.Option(metavar="DIR", help="The group's data_dir. By default, the one that it last had in this Ray cluster."),
+]
+
+
+@command(HELP_PANEL_OPERATIONS)
+def start(
+    name: GroupNameArgument,
+    data_dir: DataDirOption = None,
+    address: RayAddressOption = None,
+    timeout: TimeoutOption = 120.0,
+) -> None:
+    """Resume a stopped group from its data and its stored class.
+
+    It gets the settings and the placement that it last had in this Ray cluster. In another Ray cluster, pass
+    --data-dir; it then gets the defaults. The packages that its class imports must be installed here and on its
+    machines. To create a group, or to change its settings or runtime environment, call rayraft.start.
+    """
+    check_group_name(name)
+    directory = None if data_dir is None else str(resolve_data_dir(data_dir))
+    with ray_session(address, local=False), resume(name, directory, timeout) as handle:
+        found = handle.cluster.found
+    echo(f"{name}: {next(iter(found.values())).origin.value if isinstance(found, dict) else found}")
+
+
+@command(HELP_PANEL_OPERATIONS, exit_codes="0 on success, 1 on failure or if you decline, 2 on a usage error.")
+def destroy(
+    name: GroupNameArgument,
+    data_dir: DataDirOption = None,
+    yes: SkipConfirmationFlag = False,
+    address: RayAddressOption = None,
+    timeout: TimeoutOption = 120.0,
+) -> None:
+    """Stop a group and delete its data on every machine.
+
+    Asks for confirmation first. Only the group's own node directories are deleted: backups, archives and all other
+    files stay. If a machine cannot be reached, the command names it and fails. Run it again once the machine is back.
+    """
+    check_group_name(name)
+    with ray_session(address, local=False):
+        directory, first = locate_object(name, None if data_dir is None else str(resolve_data_dir(data_dir)))
+        if not yes and not typer.confirm(f"Delete all data of {name} in {directory}, on every machine?"):
+            raise typer.Exit(1)
+        with deadline(timeout):
+            ShardedCluster(name, first.cluster_id if first else "")._destroy(directory)
+    echo(f"{name} is stopped, and has no data left in {directory}")
 
 
 @command(HELP_PANEL_OPERATIONS)

@@ -14,7 +14,7 @@ def peek(handle: Any, function: Callable[[Any], Any] | None = None) -> Any:
     The copy includes every acknowledged write, and changing it has no effect on the object. The node copies the whole
     state, except for the rows of a `DiskDict`, and sends only the result. The limits of a query apply.
 
-    For a sharded object, return a list with one result per shard.
+    For an object with several shards, return a list with one result per shard.
 
     Raises:
         BadCall: The object is a `KeyValue`, `DiskKeyValue` or `Coordinator`, or its nodes run an older version.

@@ -32,6 +32,8 @@ app()
         ["scale", URL, "3"],
         ["reshard", URL, "3"],
         ["shutdown", URL],
+        ["start", URL],
+        ["destroy", URL, "--yes"],
         ["backup", URL, "file"],
         ["restore", "file", "--name", URL, "--data-dir", "data"],
         ["archive", "flush", URL],

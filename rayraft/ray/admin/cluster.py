@@ -491,6 +491,22 @@ class Cluster(GroupActors):
             )
         return has_snapshot
 
+    @normalize_arguments
+    @deadline_from_timeout_argument
+    def destroy(self, timeout: Duration = 120.0) -> None:
+        """Stop the object, and delete its node directories on every machine. `rayraft.start` then creates a new one.
+
+        Backups, archives and all other files stay, so a `start` with the same ``archive`` restores the object. It also
+        works after `shutdown`.
+
+        Raises NoQuorum, which names each machine that may still have data. `start` then refuses the object until
+        `destroy` succeeds or you call `rayraft.forget`. Raises WrongGroup if another object has taken the name.
+        """
+        if is_shard(name := self._display_name):
+            whole = object_name_of(name)
+            raise BadConfiguration(f"{name!r} is a shard of {whole!r}. Use rayraft.connect({whole!r}).cluster.destroy")
+        self.operator().destroy(timeout)
+
     def _release_archive(self, timeout_s: float) -> RayraftError | None:
         """Return the reason if the archive could not be completed."""
         try:

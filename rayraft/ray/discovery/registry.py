@@ -5,14 +5,15 @@ on the nodes and their disks alone.
 """
 
 import pickle
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import Path
 from typing import Any
 
-from rayraft.errors import StorageError
+from rayraft.errors import NoSuchGroup, StorageError
 from rayraft.raft.types import NO_NODE, NodeId
-from rayraft.ray.discovery.names import NAMESPACE, object_name_of, shard_name
+from rayraft.ray.discovery.names import NAMESPACE, SHARD_DIRECTORY_PREFIX, is_shard, object_name_of, shard_name
 from rayraft.ray.machines.placement import Machine, Place
 from rayraft.ray.private import try_kv_store
 from rayraft.ray.spec import NodeSpec
@@ -20,6 +21,8 @@ from rayraft.storage.guards.identity import read_identity
 from rayraft.versions import between_versions
 
 _call_kv_store: Callable[..., Any] = partial(try_kv_store, namespace=NAMESPACE)
+# Prefixes of an object's ``data_dir``, in the keys of what is recorded about the object as a whole.
+_CHOICES, _DESTROYING = "choices:", "destroying:"
 
 
 @between_versions
@@ -58,6 +61,49 @@ def find_record(group: str, data_dir: str = "") -> GroupRecord | None:
     data = _call_kv_store("get", _key(group, data_dir))
     record: GroupRecord | None = pickle.loads(data) if data else None
     return record
+
+
+def locate_object(name: str, data_dir: str | None = None) -> tuple[str, GroupRecord | None]:
+    """Return an object's ``data_dir``, by default its latest, and its first group's record. Raises NoSuchGroup."""
+    first = shard_name(name, 0)
+    if data_dir is not None:
+        return data_dir, find_record(first, f"{data_dir}/{SHARD_DIRECTORY_PREFIX}0") or find_record(name, data_dir)
+    record = find_record(first) or find_record(name)
+    if record is None:
+        raise NoSuchGroup(
+            f"this Ray cluster has no record of {name!r}: it was destroyed, or has never run here. If it has data from "
+            "another Ray cluster, pass its --data-dir to `rayraft start` or `rayraft destroy`"
+        )
+    directory = record.template.data_dir
+    return str(Path(directory).parent) if is_shard(record.template.group) else directory, record
+
+
+def save_start_choices(name: str, data_dir: str, settings: Any, supervise: bool) -> None:
+    """Record the arguments of `start` that no disk stores."""
+    _call_kv_store("put", _key(name, _CHOICES + data_dir), pickle.dumps((settings, supervise)))
+
+
+def find_start_choices(name: str, data_dir: str) -> tuple[Any, bool] | None:
+    data = _call_kv_store("get", _key(name, _CHOICES + data_dir))
+    return pickle.loads(data) if data else None
+
+
+def record_destroying(name: str, data_dir: str) -> None:
+    _call_kv_store("put", _key(name, _DESTROYING + data_dir), b"1")
+
+
+def is_destroying(name: str, data_dir: str) -> bool:
+    return bool(_call_kv_store("get", _key(name, _DESTROYING + data_dir)))
+
+
+def forget_destroyed(name: str, data_dir: str, groups: Iterable[tuple[str, str]]) -> None:
+    """Delete the records of an object and of its ``groups``, which are names with directories."""
+    for group, directory in reversed([*groups]):  # the first one leads another attempt to the rest
+        _call_kv_store("del", _key(group, directory))
+        if (latest := find_record(group)) is not None and latest.template.data_dir == directory:
+            forget_latest_record(group)
+    for prefix in (_CHOICES, _DESTROYING):
+        _call_kv_store("del", _key(name, prefix + data_dir))
 
 
 def with_group_record(spec: NodeSpec) -> NodeSpec:

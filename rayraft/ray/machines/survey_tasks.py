@@ -202,18 +202,18 @@ def retire_disk_remotely(place: Place, directory: str, node: NodeId, cluster_id:
 
 def set_disk_aside_remotely(place: Place, directory: str, disk_id: str, timeout_s: float) -> str:
     """Move a superseded disk out of the way, and return its new path. Raises WrongDirectory or NoQuorum."""
-    return str(_run_on_machine(_set_aside, place, timeout_s, directory, disk_id))
+    return str(run_on_machine(_set_aside, place, timeout_s, directory, disk_id))
 
 
 def read_membership_remotely(
     place: Place, directory: str, timeout_s: float
 ) -> tuple[tuple[int, int], Configuration] | None:
     """Call `_read_membership` on a machine. Raises StorageError or NoQuorum."""
-    log: tuple[tuple[int, int], Configuration] | None = _run_on_machine(_read_membership, place, timeout_s, directory)
+    log: tuple[tuple[int, int], Configuration] | None = run_on_machine(_read_membership, place, timeout_s, directory)
     return log
 
 
-def _run_on_machine(function: Callable[..., Any], place: Place, timeout_s: float, *arguments: object) -> Any:
+def run_on_machine(function: Callable[..., Any], place: Place, timeout_s: float, *arguments: object) -> Any:
     try:
         return ray.get(submit_on_machine(place, function, *arguments), timeout=timeout_s)
     except RayError as error:

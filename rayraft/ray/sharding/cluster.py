@@ -1,6 +1,7 @@
 """Find sharded objects and manage their shards as a unit."""
 
 import contextlib
+import logging
 import secrets
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -12,7 +13,7 @@ from rayraft.archive.upload.source import ArchiveStatus
 from rayraft.client.config import ClientConfig
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle, client_of, group_of, provider_of, timeout_of
 from rayraft.coordination.workflow_scope import not_in_workflows
-from rayraft.errors import ArchiveUnavailable, BadConfiguration, NoQuorum, NoSuchGroup, RayraftError
+from rayraft.errors import ArchiveUnavailable, BadConfiguration, NoQuorum, NoSuchGroup, RayraftError, WrongGroup
 from rayraft.machine.api.decorators import marked_methods, method_route
 from rayraft.machine.calls import encode_call
 from rayraft.machine.pickling.bytecode import guarded_loads
@@ -30,10 +31,13 @@ from rayraft.ray.admin.deadlines import (
     deadline,
     deadline_from_timeout_argument,
     given_timeout,
+    independent_deadline,
     seconds_left,
 )
+from rayraft.ray.admin.destroying import delete_data
 from rayraft.ray.admin.environments import NewEnvironment
 from rayraft.ray.admin.group import GroupActors, new_client, newest_class_report, serving_leader
+from rayraft.ray.admin.locations import record_members
 from rayraft.ray.admin.membership import DISK_SURVEY_TIMEOUT_SECONDS
 from rayraft.ray.admin.scale_and_restart import Progress, ignore_progress, restart_nodes
 from rayraft.ray.admin.status_display import StatusDict
@@ -51,6 +55,7 @@ from rayraft.ray.discovery.names import (
     shard_number_of,
     shard_numbers_in,
 )
+from rayraft.ray.discovery.registry import locate_object, record_destroying
 from rayraft.ray.machines.disk_survey import alive_machines
 from rayraft.ray.machines.placement import (
     Place,
@@ -73,6 +78,7 @@ from rayraft.sharding.startup import check_complete
 from rayraft.storage.backup import BackupHeader
 from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
 
+log = logging.getLogger("rayraft")
 T = TypeVar("T")
 
 
@@ -585,6 +591,36 @@ class ShardedCluster:
         if not shards:  # nothing was running, so no snapshot was taken
             return False
         return all(outcomes)
+
+    @normalize_arguments
+    @deadline_from_timeout_argument
+    @not_in_workflows
+    def destroy(self, timeout: Duration = 120.0) -> None:
+        """Stop all shards, and delete their node directories on every machine. See `Cluster.destroy`."""
+        self._destroy()
+
+    def _destroy(self, data_dir: str | None = None) -> None:
+        running = list_groups()
+        groups = self._shards(self._running_numbers(running), running)
+        map_concurrently(record_members, groups)  # the records lead to the disks once the nodes are gone
+        data_dir, first = locate_object(self.name, data_dir)
+        is_replaced = first is not None and self._binding.cluster_id not in ("", first.cluster_id)
+        if is_replaced or (groups and locate_object(self.name)[0] != data_dir):
+            raise WrongGroup(
+                f"the name {self.name!r} now belongs to another object, so nothing was deleted. To destroy that one, "
+                f"run `rayraft destroy {self.name}`"
+            )
+        record_destroying(self.name, data_dir)
+
+        def stop(group: Cluster) -> None:
+            if error := group._release_archive(DEFAULT_SHUTDOWN_TIMEOUT):
+                log.warning(f"the archive of {group.name!r} may lack its last commands: {error}")
+            group._terminate()
+
+        map_concurrently(stop, self._stop_supervising())
+        Cluster(self.name, {})._terminate()  # workers may have outlived the nodes
+        with independent_deadline(max(seconds_left(), DEFAULT_SHUTDOWN_TIMEOUT)):
+            delete_data(self.name, data_dir, first)
 
     def _terminate(self) -> None:
         """Stop all shards without a snapshot or an upload."""

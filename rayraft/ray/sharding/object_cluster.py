@@ -136,6 +136,13 @@ class ObjectCluster(Cluster):
         finally:
             self._close_clients()
 
+    @functools.wraps(Cluster.destroy)
+    def destroy(self, *args: Any, **kwargs: Any) -> None:
+        try:
+            self._all_shards().destroy(*args, **kwargs)
+        finally:
+            self._close_clients()
+
 
 Cluster._object_cluster_class = ObjectCluster
 

@@ -3,9 +3,11 @@
 import contextlib
 import logging
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from functools import partial
 from typing import Any
+
+from msgspec import structs
 
 from rayraft.client.handle import Handle
 from rayraft.errors import ArchiveFenced, NoQuorum, NoSuchGroup, RayraftError
@@ -18,8 +20,10 @@ from rayraft.ray.admin.stop_snapshots import StopSnapshots
 from rayraft.ray.client.exit_hooks import call_before_disconnect
 from rayraft.ray.control.supervisor import ensure_supervisor
 from rayraft.ray.discovery.binding import Binding
-from rayraft.ray.discovery.names import find_nodes, list_groups
+from rayraft.ray.discovery.names import find_nodes, list_groups, object_name_of
+from rayraft.ray.discovery.registry import find_record, find_start_choices, save_start_choices
 from rayraft.ray.session import is_connected, owns_ray_cluster
+from rayraft.ray.settings import Settings
 from rayraft.ray.startup.archive_hooks import start_archiving
 from rayraft.ray.startup.attach import attach
 from rayraft.ray.startup.attempt import ArchiveClaimLost, StartAttempt
@@ -74,6 +78,11 @@ def start_group(
     with independent_deadline(remaining):
         if binding is None:  # the first shard answers for the whole object
             _check_before_changes(cluster, options)
+            if launched is None:
+                _warn_about_ignored_arguments(options)
+            else:
+                name = object_name_of(options.name)
+                save_start_choices(name, options.object_data_dir, options.settings, options.supervise)
         _start_archiving_or_stop(cluster, launched.plan.options if launched else options, attempt)
         if options.supervise:
             ensure_supervisor(cluster, options.settings.rules, is_creator=launched is not None)
@@ -100,6 +109,26 @@ def _check_before_changes(cluster: Cluster, options: StartOptions) -> None:
     # Otherwise `reconcile_code` checks this, once it knows whether another shard is stuck and awaits an upgrade.
     if found.origin is Origin.RUNNING and _switches_archive(cluster, options):
         check_running_code(cluster, found, options)
+
+
+def _warn_about_ignored_arguments(options: StartOptions) -> None:
+    """Say where the call differs from the one that has started the running group."""
+    name = object_name_of(options.name)
+    running, given = {}, {}
+    if choices := find_start_choices(name, options.object_data_dir):
+        for setting in (each.name for each in fields(Settings) if each.name != "client"):
+            running[setting], given[setting] = getattr(choices[0], setting), getattr(options.settings, setting)
+    if record := find_record(options.name, options.data_dir):
+        # ``allow_colocated`` also depends on who owns the Ray cluster.
+        given["placement"] = options.spec_template.placement
+        running["placement"] = structs.replace(
+            record.template.placement, allow_colocated=given["placement"].allow_colocated
+        )
+    if others := [f"{key}={running[key]!r}, not {given[key]!r}" for key in given if given[key] != running[key]]:
+        log.warning(
+            f"{name!r} is already running, and keeps {'; '.join(others)}. To change that, stop it with "
+            "handle.cluster.shutdown() and start it again"
+        )
 
 
 def _switches_archive(cluster: Cluster, options: StartOptions) -> bool:

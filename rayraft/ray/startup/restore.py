@@ -121,7 +121,7 @@ def restore(
             check_shard_count(shards)
         first_url = f"{url}/{SHARD_DIRECTORY_PREFIX}0" if is_sharded else url
         if machine is None:
-            options = _options_for_stored_class(_archived_class(first_url, restore_at), options_for)
+            options = options_for_stored_class(_archived_class(first_url, restore_at), options_for)
         else:
             options = options_for(machine, (), None)
         if args or kwargs:
@@ -142,7 +142,7 @@ def _archived_class(url: str, time: float | None) -> bytes:
     return chain.content(point.base.class_name)
 
 
-def _options_for_stored_class(stored: bytes, options_for: OptionsFor) -> StartOptions:
+def options_for_stored_class(stored: bytes, options_for: OptionsFor) -> StartOptions:
     """Return options for the class of a backup or an archive, without replacing the caller's own modules."""
     with restoring_overlay():
         cls, _, _, names = open_initial_class(stored)
@@ -164,7 +164,7 @@ def _options_for_backup(
     reads_state = is_built_in(header.machine_name) and (given is None or is_plain_disk_store)
     if reads_state or read_attached_sources(stored) is None:
         return given or options_for(*_class_from_backup(header, path))
-    options = given or _options_for_stored_class(stored, options_for)
+    options = given or options_for_stored_class(stored, options_for)
     return replace(options, backup_class=stored, upgrade=given is not None)
 
 

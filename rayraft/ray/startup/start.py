@@ -10,12 +10,13 @@ import msgspec
 from rayraft.archive.options import Archive
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
 from rayraft.coordination.workflow_scope import not_in_workflows
-from rayraft.errors import WrongArchive
+from rayraft.errors import LostDisk, WrongArchive
 from rayraft.machine.sharding.routing_table import Table
 from rayraft.ray.admin.cluster import Cluster
 from rayraft.ray.admin.deadlines import deadline
 from rayraft.ray.constructor_arguments import resolve_references
 from rayraft.ray.discovery.names import list_groups, shard_numbers_in
+from rayraft.ray.discovery.registry import is_destroying
 from rayraft.ray.machines.disk_survey import DiskSurvey
 from rayraft.ray.machines.placement import PlacementLike, placement_of
 from rayraft.ray.session import ensure_ray, job_owns_ray_cluster
@@ -141,6 +142,7 @@ class BackupToRestore(NamedTuple):
 def start_object(options: StartOptions, shards: int | None, backup: BackupToRestore | None = None) -> Handle:
     """Implement `start` and `restore` for validated options."""
     ensure_ray()
+    check_not_destroyed(options.name, options.data_dir)
     rules = options.spec_template.placement
     if not (rules.allow_colocated or rules.where or rules.machines) and job_owns_ray_cluster():  # it has one machine
         options = options.with_template(placement=msgspec.structs.replace(rules, allow_colocated=True))
@@ -155,6 +157,15 @@ def start_object(options: StartOptions, shards: int | None, backup: BackupToRest
                 clear_resuming(options.name)
 
     return retry_start(start_once)
+
+
+def check_not_destroyed(name: str, data_dir: str) -> None:
+    """Keep the remains of an object from resuming, and a new object from mixing with them."""
+    if is_destroying(name, data_dir):
+        raise LostDisk(
+            f"{name!r} is partly destroyed. Finish that with `rayraft destroy {name} --data-dir {data_dir}`, or run "
+            f"`rayraft forget {name}` if its remaining disks are gone for good"
+        )
 
 
 def _start_object(

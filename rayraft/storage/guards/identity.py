@@ -35,6 +35,7 @@ _MAX_ELAPSED_SECONDS = 365 * 86400  # a backup that is dated 1970 must not use u
 _IGNORABLE_FILE_NAMES = "applying|class|events|founding-class|last-process|lineage|lineage-recent|places|provenance"
 _IGNORABLE_FILE_PATTERN = re.compile(rf"{_IGNORABLE_FILE_NAMES}|lease-\d+|(identity|{_IGNORABLE_FILE_NAMES})\..*tmp")
 _IGNORABLE_DIRECTORIES = ("backup", "snapshots", "state")
+_OTHER_NODE_FILES = ("before-recovery", "left-host", "log", "log.rebuilt", "log.replaced")
 
 
 class FoundingClass(msgspec.Struct, frozen=True):
@@ -247,6 +248,11 @@ def check_identity(
         raise WrongDirectory(
             f"{directory} belongs to another node: {'; '.join(mismatches)}. Give each node its own directory"
         )
+
+
+def is_node_file(name: str) -> bool:
+    """Return whether a node writes a file or directory with this name next to its identity."""
+    return name in _IGNORABLE_DIRECTORIES or name in _OTHER_NODE_FILES or bool(_IGNORABLE_FILE_PATTERN.fullmatch(name))
 
 
 def is_leftover(path: Path) -> bool:
