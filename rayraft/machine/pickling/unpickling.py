@@ -554,11 +554,9 @@ def _lookup_in_main_module(path: str) -> Any:
 def current_class(cls: type, is_foreign: bool = False) -> type:
     """Return the class that the script now binds to the name of ``cls`` if it can load its objects, or else ``cls``."""
     bound = _lookup_in_main_module(cls.__qualname__)
-    if bound is cls:
-        return cls
-    if cls.__qualname__ == cls.__name__:  # a copy has lost its enclosing classes
+    if bound is not cls and cls.__qualname__ == cls.__name__:  # a copy has lost its enclosing classes
         bound = _lookup_in_main_module(scoped_name(cls, vars(cls)))
-    return bound if isinstance(bound, type) and _can_load(bound, cls, is_foreign) else cls
+    return bound if bound is not cls and isinstance(bound, type) and _can_load(bound, cls, is_foreign) else cls
 
 
 def _matching_class(made: type, is_foreign: bool) -> type | None:
