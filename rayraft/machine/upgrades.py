@@ -2,7 +2,7 @@
 
 import threading
 from collections import Counter
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Any
 
 from rayraft.errors import StorageError, UpgradeFailed
@@ -22,14 +22,9 @@ from rayraft.machine.code.classes import (
 from rayraft.machine.code.compatibility import CompatibilityCheck, visit_objects
 from rayraft.machine.code.handover import Handover, plan_handover
 from rayraft.machine.code.layout import attributes_of
-from rayraft.machine.code.migration import (
-    MIGRATE_HOOK,
-    dump_for_upgrade,
-    generate_migration_hook,
-    has_same_migration,
-    migrate,
-)
+from rayraft.machine.code.migration import MIGRATE_HOOK, dump_for_upgrade, has_same_migration, migrate
 from rayraft.machine.code.modules import unpack_sources
+from rayraft.machine.code.remedies import generate_migration_hook
 from rayraft.machine.code.successors import StoredClasses, list_stored_classes
 from rayraft.machine.code.unsaved_items import describe_unsaved
 from rayraft.machine.code.used_classes import upgraded_argument_classes
@@ -44,7 +39,7 @@ from rayraft.machine.pickling.recursion import (
     dumps,
     save_to_bytes,
 )
-from rayraft.machine.pickling.state import object_state, saved_attributes
+from rayraft.machine.pickling.state import added_attributes, object_state, saved_attributes
 from rayraft.machine.pickling.unpicklable import explain_unpickle_error
 from rayraft.machine.pickling.unpickling import (
     class_ids_in_pickle,
@@ -56,7 +51,7 @@ from rayraft.machine.round_trips import lasting_losses, losses_in
 from rayraft.machine.sharding.moves.commands import Mover
 from rayraft.machine.sharding.rollout import Rollout, check_rollout, record_upgrade, rollout_of
 from rayraft.machine.user_code import UserCall
-from rayraft.machine.wire.requests import GLOBAL_RULES, HANDOVER_RULES
+from rayraft.machine.wire.requests import GLOBAL_RULES, HANDOVER_RULES, RECOVERY_RULES
 
 
 class Upgrades:
@@ -69,8 +64,8 @@ class Upgrades:
     def apply(self, replaces: int, packed: bytes, recheck: bool = False) -> int:
         """Migrate the object to the class in ``packed`` and return the new version.
 
-        With ``recheck``, refuse if values that were stored after the dry run do not fit. If the class has a rollout,
-        that may replace other versions too.
+        Refuse if values that were stored after the dry run do not fit, which an older entry does only with ``recheck``.
+        If the class has a rollout, that may replace other versions too.
         """
         APPLY_CONTEXT.thread = threading.get_ident()  # a built-in class does not record it, but a migration needs it
         instance = self._instance
@@ -90,22 +85,31 @@ class Upgrades:
         is_migrated = self._has_migrated(rollout)
         if is_migrated and MIGRATE_HOOK not in vars(loaded.cls):
             raise UpgradeFailed(f"the other shards still need the {MIGRATE_HOOK} that this one has run. Keep it")
-        scheduled = instance.services.timers.scheduled_methods()
-        if missing := sorted(name for name in scheduled if not hasattr(loaded.cls, name)):
-            raise UpgradeFailed(
-                f"rayraft.after has scheduled calls of {', '.join(missing)}, but the new class has no such method. "
-                "Nothing was changed. Keep the method until these calls have run"
-            )
+        services, is_older_entry = instance.services, APPLY_CONTEXT.predates(RECOVERY_RULES)
+        if is_older_entry:
+            _check_scheduled_methods(services, loaded.cls)
+        else:
+            is_migrated = is_migrated or has_same_migration(instance.cls, loaded.cls)
         global_values = self._globals_for(loaded)
-        with instance.rows.transaction(), instance.services.without_owner():
-            handover = self._plan_handover(loaded)
-            state = self._pickle(handover.to_copy, loaded.cls)
-            new, *aliases = migrate(
-                instance.cls, state, loaded, instance.rows.store_open_values, is_migrated=is_migrated
-            )
-            if recheck:
-                self._compatibility_with(loaded).recheck_state(object_state(new), state, self.pickled_timer_calls())
-            del state
+        compatibility = self._compatibility_with(loaded)
+
+        def check(new: Any) -> None:
+            if not is_older_entry:
+                _check_scheduled_methods(services, loaded.cls)
+                contents = object_state(new), added_attributes(new), global_values
+                compatibility.recheck_state(contents, state, _pickled_timer_calls(services))
+
+        with ExitStack() as on_failure:
+            if not is_older_entry:
+                on_failure.callback(services.roll_back, services.checkpoint())
+            with instance.rows.transaction(), services.without_owner():
+                handover, store = self._plan_handover(loaded), instance.rows.store_open_values
+                state = self._pickle(handover.to_copy, loaded.cls)
+                new, *aliases = migrate(instance.cls, state, loaded, store, is_migrated=is_migrated, check=check)
+                if is_older_entry and recheck:
+                    compatibility.recheck_state(object_state(new), state, _pickled_timer_calls(services))
+                state = b""  # to free its memory
+            on_failure.pop_all()
         class_attributes = instance.class_state.changed_attributes()
         instance.use_class(loaded, Upgraded(rollout.version if rollout else instance.version + 1, packed))
         instance.class_state.inherit_values(class_attributes)
@@ -196,46 +200,43 @@ class Upgrades:
                 return dump_with_losses(to_copy)
         return self._pickle(to_copy, loaded.cls), Counter()
 
-    def pickled_timer_calls(self) -> list[tuple[str, bytes]]:
-        """Return the method and the call of each pending timer whose arguments may contain objects."""
-        return [(later.method, later.call) for later in self._instance.services.timers.calls_with_pickles()]
-
     def stored_classes(self) -> StoredClasses:
         """Return what a client needs to choose the successors of the stored classes."""
         classes = self._instance.services.argument_classes.classes()
-        for call in {class_ids_in_pickle(call): call for _, call in self.pickled_timer_calls()}.values():
+        calls = _pickled_timer_calls(self._instance.services)
+        for call in {class_ids_in_pickle(call): call for _, call in calls}.values():
             with suppress(Exception):  # such a call fails when it is due, with or without an upgrade
                 loaded = load_call(decode_msgpack_call(call), self._instance.loaded_class.names)
                 visit_objects(loaded[1:], lambda obj: classes.append(obj) if isinstance(obj, type) else None)
         return list_stored_classes(self._instance.loaded_class, classes)
 
     def dry_run(
-        self,
-        state: bytes,
-        packed: bytes,
-        rows: RowStore | None = None,
-        calls: list[tuple[str, bytes]] | None = None,
-        losses: LossCounts | None = None,
+        self, state: bytes, packed: bytes, scratch: Services | None = None, losses: LossCounts | None = None
     ) -> None:
         """Dry-run an upgrade on this node. Raise UpgradeFailed or ClassNotLoadable.
 
-        With a `RowStore.scratch_copy` and the `pickled_timer_calls` from the same moment as ``state``, this is safe to
-        call from any thread. ``losses`` are those from `prepare`.
+        With a `Services.scratch_copy` from the same moment as ``state``, this is safe to call from any thread.
+        ``losses`` are those from `prepare`.
         """
         instance = self._instance
-        with UserCall(), dry_run(), (rows := rows or instance.rows.scratch_copy()).writable():
+        scratch = scratch or instance.services.scratch_copy()
+        with UserCall(), dry_run(), scratch.in_dry_run(), (rows := scratch.rows).writable():
             loaded = instance.load_packed_class(packed)
-            is_migrated = self._has_migrated(self._rollout(packed))
+            is_migrated = self._has_migrated(self._rollout(packed)) or has_same_migration(instance.cls, loaded.cls)
             self._check_unsaved_items(loaded)
-            is_repeat = has_same_migration(instance.cls, loaded.cls)
-            new, *_ = migrate(
-                instance.cls, state, loaded, rows.store_open_values, is_migrated=is_migrated, is_repeat=is_repeat
-            )
-            check = self._compatibility_with(loaded)
-            check.check_state(object_state(new), state)
-            check.check_scheduled_calls(self.pickled_timer_calls() if calls is None else calls)
+            compatibility = self._compatibility_with(loaded)
+
+            def check(new: Any) -> None:
+                _check_scheduled_methods(scratch, loaded.cls)
+                compatibility.check_state((object_state(new), added_attributes(new)), state)
+                compatibility.check_scheduled_calls(_pickled_timer_calls(scratch))
+
+            with compatibility.explaining_renamed_slots():
+                store = rows.store_open_values
+                new, *_ = migrate(instance.cls, state, loaded, store, is_migrated=is_migrated, check=check)
             if not loaded.cls.__module__.startswith("rayraft."):
-                _check_losses(new, losses or Counter(), rows)
+                is_converted = MIGRATE_HOOK in vars(loaded.cls) and not is_migrated  # the user has chosen what to keep
+                _check_losses(new, Counter() if is_converted else losses or Counter(), rows)
 
     def _check_unsaved_items(self, loaded: LoadedClass) -> None:
         """Refuse a class that still uses a variable whose changed items it would not get."""
@@ -257,6 +258,19 @@ class Upgrades:
         return sorted(".".join(name) for name in stored if name[0] in old.keys() - new.keys() and not names.get(name))
 
 
+def _pickled_timer_calls(services: Services) -> list[tuple[str, bytes]]:
+    """Return the method and the call of each pending timer whose arguments may contain objects."""
+    return [(later.method, later.call) for later in services.timers.calls_with_pickles()]
+
+
+def _check_scheduled_methods(services: Services, cls: type) -> None:
+    if missing := sorted(name for name in services.timers.scheduled_methods() if not hasattr(cls, name)):
+        raise UpgradeFailed(
+            f"rayraft.after has scheduled calls of {', '.join(missing)}, but the new class has no such method. "
+            "Nothing was changed. Keep the method until these calls have run"
+        )
+
+
 def _check_losses(new: Any, old_losses: LossCounts, rows: RowStore) -> None:
     """Raise UpgradeFailed if copying the old state has lost something, or if no snapshot could preserve ``new``."""
     cls = type(new)
@@ -269,7 +283,7 @@ def _check_losses(new: Any, old_losses: LossCounts, rows: RowStore) -> None:
         raise UpgradeFailed(f"{refusal}: {explain_unpickle_error(cls, error)}") from error
     if lasting:
         raise UpgradeFailed(f"{refusal}: {describe_losses(lasting, cls)}")
-    if not old_losses or MIGRATE_HOOK in vars(cls):  # with a hook, the user has decided what becomes of the old state
+    if not old_losses:
         return
     omitted = attributes_of(new).keys() - saved_attributes(new).keys()
     changed = not_rebuilt(old_losses, losses_in(new))

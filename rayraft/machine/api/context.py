@@ -15,7 +15,7 @@ from rayraft.errors import BadCall
 from rayraft.machine.api.apply_context import APPLY_CONTEXT as APPLY_CONTEXT
 from rayraft.machine.api.change_feed import encode_value
 from rayraft.machine.api.decorators import is_waiting_method
-from rayraft.machine.api.services import Services
+from rayraft.machine.api.services import DRY_RUN_SERVICES, Services
 from rayraft.machine.api.timers import AtEnd, Timer
 from rayraft.machine.calls import encode_call
 from rayraft.machine.disk.rows import CURRENT
@@ -191,7 +191,7 @@ def _method_name(method: Callable[..., Any], call: str) -> str:
             f"{call} cannot schedule {method.__name__}, because a timer cannot wait for a guard (when=). Schedule a "
             "method without one that checks the condition"
         )
-    services = APPLY_CONTEXT.services
+    services = DRY_RUN_SERVICES.get() or APPLY_CONTEXT.services
     if APPLY_CONTEXT.rules < TIMER_RULES or services is None:
         return method.__name__
     return _scheduled_method_name(method, method.__self__ if services.owner is None else services.owner, call)
@@ -199,6 +199,8 @@ def _method_name(method: Callable[..., Any], call: str) -> str:
 
 def _services_for_command(function: str) -> Services | None:
     """Return this node's services, or None outside a node. Raise BadCall unless a command is running."""
+    if (scratch := DRY_RUN_SERVICES.get()) is not None:
+        return scratch
     if APPLY_CONTEXT.time is None:
         return None
     if APPLY_CONTEXT.services is None:

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from copy import copy
 from typing import Any, NamedTuple
 
@@ -17,6 +18,7 @@ from rayraft.machine.sharding.isolation.refusals import Refusals
 from rayraft.machine.sharding.shard import Shard
 
 TOKENS_PER_SECOND = 1_000_000
+DRY_RUN_SERVICES: ContextVar[Services | None] = ContextVar("dry_run_services", default=None)
 
 
 class WithServices(NamedTuple):
@@ -103,6 +105,22 @@ class Services:
         last, waiting, events, self._last_token = checkpoint
         self.timers.replace(last, waiting)
         self.feed.truncate(events)
+
+    def scratch_copy(self) -> Services:
+        """Return a copy of the rows and the timers, which the dry run of a migration may change on any thread."""
+        scratch = Services(self.rows.scratch_copy())
+        scratch.timers.replace(self.timers.last_timer_id, self.timers.saved())
+        scratch._last_token = self._last_token
+        return scratch
+
+    @contextmanager
+    def in_dry_run(self) -> Iterator[None]:
+        """Let this thread's code use these services as a command would."""
+        token = DRY_RUN_SERVICES.set(self)
+        try:
+            yield
+        finally:
+            DRY_RUN_SERVICES.reset(token)
 
     def wrap_for_snapshot(self, saved: Any) -> Any:
         """Combine the object state ``saved`` with the timers, change feed and tokens, if any were used."""

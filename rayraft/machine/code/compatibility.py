@@ -1,14 +1,16 @@
 """Check that the new classes of an upgrade can use everything that is stored.
 
 The dry run checks everything. Commands run between it and the logged upgrade, so that checks again wherever a class has
-become incompatible. It does so only if its entry asks, because a replay has to repeat the original outcome.
+become incompatible. Both give stored objects the fields that their class has gained, so the logged upgrade always does
+this, except in an older entry that does not ask for it.
 """
 
 import dataclasses
 import inspect
 import reprlib
-from collections.abc import Callable, Iterable, Sequence
-from enum import EnumMeta
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from enum import Enum, EnumMeta
 from functools import cache, partial
 from types import FunctionType
 from typing import Any
@@ -18,11 +20,13 @@ from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.calls import decode_msgpack_call, load_call
 from rayraft.machine.code.canonical import qualified_class_name
 from rayraft.machine.code.classes import LoadedClass, not_loadable_error
+from rayraft.machine.code.edits import Edit, compare_classes, default_factory
 from rayraft.machine.code.fingerprint import edited_parts, fingerprint_class
 from rayraft.machine.code.former_names import ModuleAndName, moved_class_hint
 from rayraft.machine.code.functions import nested_code_objects, underlying_functions
-from rayraft.machine.code.layout import attributes_of, declared_attributes
+from rayraft.machine.code.layout import attributes_of, declared_attributes, set_attribute
 from rayraft.machine.code.modules import MAIN_MODULE
+from rayraft.machine.code.remedies import describe_renames, generate_setstate
 from rayraft.machine.code.successors import class_key, definition_digest, shipped_classes
 from rayraft.machine.disk.disk_dict import stored_table_of
 from rayraft.machine.disk.keys import decode_key
@@ -33,7 +37,12 @@ from rayraft.machine.pickling.fidelity.subclasses import PICKLING_HOOKS
 from rayraft.machine.pickling.locks import reduce_lock
 from rayraft.machine.pickling.recursion import dumping_state, with_deep_stack
 from rayraft.machine.pickling.unpickling import ShippedClasses, loads
-from rayraft.machine.wire.requests import PICKLING_RECHECK_RULES, RENAMED_FIELD_RULES, TIMER_RECHECK_RULES
+from rayraft.machine.wire.requests import (
+    PICKLING_RECHECK_RULES,
+    RECOVERY_RULES,
+    RENAMED_FIELD_RULES,
+    TIMER_RECHECK_RULES,
+)
 
 
 def visit_objects(value: Any, visit: Callable[[Any], None]) -> None:
@@ -68,6 +77,7 @@ class CompatibilityCheck:
         old_keys = set(map(class_key, shipped_classes(old.names)))
         self._added_classes = [cls for cls in shipped_classes(new.names) if class_key(cls) not in old_keys]
         self._added_fields: dict[int, list[str]] = {}  # by class ID
+        self._class_edits: dict[int, list[Edit]] = {}  # by class ID
         self._accepted_classes: dict[int, type] = {}  # by ID
 
     def check_state(self, state: Any, old_state: bytes) -> None:
@@ -92,6 +102,19 @@ class CompatibilityCheck:
         for table in tables:
             if any(map(self._is_incompatible, table.classes)):
                 self._check_table(table, old_classes)
+
+    @contextmanager
+    def explaining_renamed_slots(self) -> Iterator[None]:
+        """If the block cannot load an object because its class has renamed a slot, print the code that can."""
+        try:
+            yield
+        except UpgradeFailed as error:
+            for cls in map(self._successor, self._known_classes()):
+                for edit in self._edits(cls):
+                    renames = edit.renames((), ())
+                    if any(f"{cls.__name__}' object has no attribute '{name}'" in str(error) for name in renames):
+                        self._refuse_edit("the state", cls, [], renames)
+            raise
 
     def fitting_successors(self) -> dict[type, type]:
         """Return the new class for each old one whose objects pass these checks, whatever attributes they have."""
@@ -123,6 +146,7 @@ class CompatibilityCheck:
         predecessors = self._predecessors(cls) if _is_shipped(cls, self._new.names) else []
         return (
             bool(self._objection(cls))
+            or bool(self._edits(cls))
             or lacks_default
             or bool(self._dropped_fields(cls))
             or any(
@@ -149,12 +173,15 @@ class CompatibilityCheck:
             if table.prefix in old_classes():
                 decode_record(record, old_classes()[table.prefix])
 
-        needs_visit = any(self._objection(cls) or self._new_fields(cls) for cls in table.classes)
+        is_edited = any(map(self._edits, table.classes))
+        needs_visit = is_edited or any(self._objection(cls) or self._new_fields(cls) for cls in table.classes)
         for key, record in table.records(b""):
             if is_pickle(record):
                 where = f"the DiskDict value at key {reprlib.repr(decode_key(key))}"
                 load = partial(decode_record, record, table.classes, self._find_global)
                 value = self._load(where, load, partial(load_as_before, record))
+                if is_edited and value is not None:  # the table stores the changes to values that it has opened
+                    value = table.get(key)
                 if needs_visit:
                     visit_objects(value, partial(self._check_object, where))
 
@@ -183,17 +210,53 @@ class CompatibilityCheck:
         return found
 
     def _check_argument(self, where: str, obj: Any) -> None:
-        self._check_object(where, obj)
+        self._check_object(where, obj, is_writable=False)
         if isinstance(obj, type) and obj.__module__ in self._old_modules - self._new_modules:
             raise self._refusal(f"{where} {_lost(obj)}")
 
-    def _check_object(self, where: str, obj: Any) -> None:
+    def _check_object(self, where: str, obj: Any, *, is_writable: bool = True) -> None:
         cls = obj if isinstance(obj, type) else type(obj)
         if id(cls) not in self._accepted_classes:  # before the object is reduced, which a wrong layout may break
             if objection := self._objection(cls):
                 raise self._refusal(f"{where} {objection}")
             self._accepted_classes[id(cls)] = cls
-        if obj is cls or not (new_fields := self._new_fields(cls)):
+        if obj is not cls:
+            for edit in self._edits(cls):
+                self._complete(where, obj, edit, is_writable=is_writable)
+            self._check_fields(where, obj)
+
+    def _edits(self, cls: type) -> list[Edit]:
+        """Return the edits of a stored class that concern its objects, one for each class that it takes over from."""
+        if id(cls) not in self._class_edits:
+            is_stored = cls is not self._new.cls and _is_shipped(cls, self._new.names)
+            is_users = not cls.__module__.startswith("rayraft.") and not issubclass(cls, (tuple, Enum))
+            applies = is_stored and is_users and not APPLY_CONTEXT.predates(RECOVERY_RULES)
+            edits = [compare_classes(old, cls) for old in self._predecessors(cls) if applies and old is not None]
+            self._class_edits[id(cls)] = [edit for edit in edits if edit.needed or (edit.added and edit.removed)]
+        return self._class_edits[id(cls)]
+
+    def _complete(self, where: str, obj: Any, edit: Edit, *, is_writable: bool) -> None:
+        """Give an object the defaults of its new fields. Refuse if one has none, or may have been renamed."""
+        cls, held = type(obj), attributes_of(obj)
+        factories = {name: default_factory(obj, name) for name in edit.needed if not hasattr(obj, name)}
+        missing = [name for name, factory in factories.items() if factory is None or not is_writable]
+        if (renames := edit.renames(held, held)) or missing:
+            self._refuse_edit(where, cls, missing, renames)
+        for name, factory in factories.items():
+            set_attribute(obj, name, factory and factory())
+
+    def _refuse_edit(self, where: str, cls: type, missing: list[str], renames: dict[str, str]) -> None:
+        problem = f"without the new field {', '.join(missing)}. Give it a default in the class body, or add"
+        if renames:
+            fields = f"the removed field {', '.join(renames)} and lacks the new field {', '.join(renames.values())}"
+            problem = f"that has {fields}. {describe_renames(renames)} Add"
+        remedy = f"this at the end of that class:\n\n{generate_setstate(cls, missing, renames)}\n"
+        raise self._refusal(f"{where} contains a {cls.__name__} {problem} {remedy}")
+
+    def _check_fields(self, where: str, obj: Any) -> None:
+        """Check an object without `_edits`. Sessions store the messages of older entries, so never change them."""
+        cls = type(obj)
+        if self._edits(cls) or not (new_fields := self._new_fields(cls)):
             return
         if missing := [name for name in new_fields if not hasattr(obj, name)]:
             raise self._refusal(

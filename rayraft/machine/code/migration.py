@@ -1,43 +1,30 @@
 """Migrate an object's state to a new class during an upgrade.
 
 The new class may have attributes that the stored state lacks. To find them, one node constructs an instance with the
-group's initial arguments and compares the two. A missing attribute with a plain value (a constant, a lock or an empty
-container) is included in the upgrade, so it is the same on all nodes. Any other attribute must be set by a migration
-hook in the class, which `generate_migration_hook` writes for the user to paste. So must a new attribute
-beside one that the class has dropped, because that may be a renaming.
+group's initial arguments and compares the two. Their values are included in the upgrade, so they are the same on all
+nodes. An edit that may be a rename needs a migration hook, which `rayraft.machine.code.remedies` writes.
 """
 
-import ast
-import inspect
-import textwrap
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from functools import cached_property
-from types import FunctionType
+from collections.abc import Callable, Mapping
+from types import CodeType, FunctionType
 from typing import Any, NamedTuple
 
-from rayraft.errors import BadConfiguration, StorageError, UpgradeFailed
+from rayraft.errors import BadConfiguration, ClassNotLoadable, StorageError, UpgradeFailed
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.api.decorators import marked_methods, marks_a_command
 from rayraft.machine.code.canonical import qualified_class_name
 from rayraft.machine.code.classes import LoadedClass, not_loadable_error
-from rayraft.machine.code.fingerprint import edited_parts, fingerprint_class
-from rayraft.machine.code.functions import function_syntax_tree
-from rayraft.machine.code.layout import (
-    PYDANTIC_PRIVATE,
-    attributes_of,
-    declared_attributes,
-    is_private_field,
-    set_attribute,
-    slots_of,
-)
+from rayraft.machine.code.edits import MIGRATE_HOOK as MIGRATE_HOOK
+from rayraft.machine.code.edits import compare_classes
+from rayraft.machine.code.functions import nested_code_objects, underlying_functions
+from rayraft.machine.code.layout import attributes_of, declared_attributes, set_attribute, slots_of
 from rayraft.machine.code.modules import KEYVALUE_MODULE
+from rayraft.machine.code.remedies import describe_renames, generate_migration_hook
 from rayraft.machine.code.store_state import ConvertedState, build_converted, needs_conversion
 from rayraft.machine.disk.disk_dict import DiskDict, check_class_attributes
-from rayraft.machine.hashing.content import state_content
-from rayraft.machine.hashing.digest import digest_of
-from rayraft.machine.pickling.arguments import PLAIN_TYPES
+from rayraft.machine.disk.references import reachable_parts
 from rayraft.machine.pickling.by_value import pickle_with_visitor
-from rayraft.machine.pickling.fidelity.identity import Owner
+from rayraft.machine.pickling.fidelity.identity import Owner, existing_owner
 from rayraft.machine.pickling.locks import is_lock_class, reduce_lock, saves_locks
 from rayraft.machine.pickling.recursion import dump, dump_object, dumping_state, save_to_bytes
 from rayraft.machine.pickling.state import (
@@ -46,20 +33,16 @@ from rayraft.machine.pickling.state import (
     has_store_state,
     object_from_state,
     object_state,
-    saved_attributes,
     store_base,
 )
 from rayraft.machine.pickling.unpickling import loads
 from rayraft.machine.wire.requests import LATEST_RULES, RECOVERY_RULES, WHOLE_STATE_RULES
-from rayraft.util.annotations import signature_of
-
-MIGRATE_HOOK = "__rayraft_migrate__"  # a class method that builds the new object from the old one
 
 
 class NewAttributes(NamedTuple):
     plain: Mapping[str, str]  # name -> repr of the value
     values: bytes  # the same names with their values, pickled
-    others: tuple[str, ...]  # names whose values are not plain
+    others: tuple[str, ...]  # names whose values are unknown, or include a part of another attribute
 
 
 class UnpicklableAttributes(NamedTuple):
@@ -84,18 +67,29 @@ def new_attributes(
     Raises UpgradeFailed if an attribute would be lost, or may have been renamed.
     """
     cls = loaded.cls
-    if MIGRATE_HOOK in vars(cls):
-        return NO_NEW_ATTRIBUTES
+    is_repeat = has_same_migration(type(old), cls)
+    if is_repeat and rules < RECOVERY_RULES:
+        raise UpgradeFailed(
+            f"{MIGRATE_HOOK} would run a second time, because not every member has run this version of rayraft yet. "
+            "Remove that method, or first bring back or remove the absent members and run `rayraft restart`"
+        )
+    with loaded.using_stored_modules():
+        fresh, made, durable = _construct(loaded, founding, old)
+    before, same_format = attributes_of(old).keys(), _state_format(cls) == _state_format(type(old))
+    if MIGRATE_HOOK in vars(cls) and not is_repeat:  # it may leave the new attributes to the upgrade
+        names = {name for name in made.keys() & durable - before if _is_picklable(made[name], loaded)}
+        return _initial_values(loaded, fresh, made, names if rules >= RECOVERY_RULES else set())._replace(others=())
     if rules < WHOLE_STATE_RULES and needs_conversion(type(old), cls):
         raise UpgradeFailed(
             "a KeyValue can get its own __getstate__ only once every member has run this version of rayraft. Bring "
             "back or remove the absent members, run `rayraft restart` if some are older, and try again"
         )
-    with loaded.using_stored_modules():
-        made, durable = _constructor_attributes(loaded, founding, old)
-    before, same_format = attributes_of(old).keys(), _state_format(cls) == _state_format(type(old))
-    _check_renamed_defaults(old, cls, made)
-    if same_format and made.keys() <= before:  # avoids copying a large state
+    edit = compare_classes(type(old), cls, made, before)
+    is_built_in = cls.__module__.startswith("rayraft.")  # such a class reads all its earlier states
+    renames = {} if is_built_in else edit.renames(before, ())
+    if renames and not hasattr(cls, "__setstate__"):  # which may convert them
+        raise _renamed_error(cls, renames, _initial_values(loaded, fresh, made, made.keys() - before).others)
+    if same_format and not renames and made.keys() <= before:  # avoids copying a large state
         return NO_NEW_ATTRIBUTES
     if has_store_state(cls) or not has_custom_state(cls):  # it saves all its attributes
         unpicklable = [name for name in made if name not in before and not _is_picklable(made[name], loaded)]
@@ -110,7 +104,8 @@ def new_attributes(
         raise
     except Exception:  # `migrate` fails the same way and reports it
         return NO_NEW_ATTRIBUTES
-    missing = made.keys() - attributes_of(carried).keys()
+    held = attributes_of(carried).keys()
+    missing = made.keys() - held
     transient = {name for name in missing - durable if not hasattr(carried, name)}
     if same_format:  # the old class also lacks these after every restart
         transient -= before | declared_attributes(type(old))
@@ -120,63 +115,37 @@ def new_attributes(
             f"the new {cls.__name__} would lack {', '.join(lost)}, which it does not restore from the stored state. "
             f"Set the missing attributes in __setstate__, or convert the old object in {MIGRATE_HOOK}(cls, old)"
         )
-    new = {name: value for name, value in made.items() if name in missing & durable}
-    if not new:
-        return NO_NEW_ATTRIBUTES
-    dropped = _dropped_attributes(cls, made, before & attributes_of(carried).keys())
-    if dropped and not cls.__module__.startswith("rayraft."):  # the built-in classes read all their earlier states
-        raise _renamed_error(cls, sorted(new), dropped)
-    plain = {
-        name: value
-        for name, value in new.items()
-        if name in locks or (value is not _UNKNOWN_VALUE and _is_constant_or_empty_container(value))
+    found = _initial_values(loaded, fresh, made, missing & durable)
+    if renames and (renames := edit.renames(held, held - before)):
+        raise _renamed_error(cls, renames, found.others)
+    return found
+
+
+def _initial_values(loaded: LoadedClass, fresh: Any, made: dict[str, Any], names: set[str]) -> NewAttributes:
+    """Pickle the attributes ``names`` of the ``fresh`` instance, in which that instance stands for the upgraded one."""
+    parts = reachable_parts([value for name, value in made.items() if name not in names], {id(fresh)})
+    discarded = {id(part) for part in parts if type(part).__hash__ in (None, object.__hash__) and not callable(part)}
+    others = {
+        name
+        for name in names
+        if made[name] is _UNKNOWN_VALUE or not discarded.isdisjoint(map(id, reachable_parts(made[name], {id(fresh)})))
     }
+    plain = {name: value for name, value in made.items() if name in names and name not in others}
+
+    def reduce(obj: Any) -> tuple[Any, ...] | None:
+        return (existing_owner, ()) if obj is fresh else reduce_lock(obj)
+
     with loaded.using_stored_modules():
         shown = {name: repr(value)[:80] for name, value in plain.items()}
-        values = pickle_with_visitor(plain, reduce_lock) if plain else b""
-    return NewAttributes(shown, values, tuple(sorted(new.keys() - plain.keys())))
+        values = pickle_with_visitor(plain, reduce) if plain else b""
+    return NewAttributes(shown, values, tuple(name for name in made if name in others))
 
 
-def _dropped_attributes(cls: type, made: Collection[str], stored: Iterable[str]) -> list[str]:
-    """Return the ``stored`` attributes that neither the constructor has ``made`` nor the class provides."""
-    provided = {*made, *_class_defaults(cls)}
-    return sorted(
-        name
-        for name in stored
-        if name not in provided
-        and not name.endswith("__")  # a library's, such as pydantic's
-        and not isinstance(inspect.getattr_static(cls, name, None), cached_property)
-    )
-
-
-def _class_defaults(cls: type) -> set[str]:
-    """Return the attributes that have a value in the class body, such as ``total = 0``."""
-    members = {name: value for base in reversed(cls.__mro__) for name, value in vars(base).items()}
-    return {name for name, value in members.items() if not name.startswith("__") and not hasattr(value, "__get__")}
-
-
-def _check_renamed_defaults(old: Any, cls: type, made: Collection[str]) -> None:
-    """Raise UpgradeFailed if the class drops a default that the object has overwritten, and gains another."""
-    stored, old_defaults = attributes_of(old).keys(), _class_defaults(type(old))
-    added = _class_defaults(cls) - old_defaults - stored - {*made}
-    dropped = _dropped_attributes(cls, made, stored & old_defaults)
-    if added and dropped and not hasattr(cls, "__setstate__"):  # which may convert it
-        raise _renamed_error(cls, sorted(added), dropped)
-
-
-def _renamed_error(cls: type, added: Sequence[str], dropped: Sequence[str]) -> UpgradeFailed:
-    body = [*_attribute_copy_lines(cls, added)]
-    if len(added) == len(dropped) == 1:
-        body.append(_assignment_line(cls, added[0], f"old.{dropped[0]}"))
-        if cls.__dictoffset__:
-            body.append(f'new.__dict__.pop("{dropped[0]}", None)')
-        advice = "If it was renamed, add this to the class. Otherwise, replace the lines that name the old attribute"
-    else:
-        body.extend(_assignment_line(cls, name, None) for name in added)
-        advice = "Add this to the class, with the old attribute for each renamed one, and initial values for the rest"
+def _renamed_error(cls: type, renames: Mapping[str, str], others: tuple[str, ...]) -> UpgradeFailed:
     return UpgradeFailed(
-        f"the new {cls.__name__} adds {', '.join(added)}, while the stored object has {', '.join(dropped)}, which the "
-        f"new __init__ does not set. That data would stay under its old name. {advice}:\n\n{_hook_source(cls, body)}\n"
+        f"the new {cls.__name__} adds {', '.join(renames.values())}, while the stored object has {', '.join(renames)}, "
+        f"which it removes. {describe_renames(renames)} Add this to the class, in place of any earlier migration:\n\n"
+        f"{generate_migration_hook(cls, others, renames)}\n"
     )
 
 
@@ -228,18 +197,18 @@ def _build_old(old: type, owner: Owner, state: Any) -> Any:
     return obj
 
 
-def _constructor_attributes(loaded: LoadedClass, founding: bytes, old: Any) -> tuple[dict[str, Any], set[str]]:
-    """Return the attributes of a new instance, and the names of those that survive a snapshot."""
+def _construct(loaded: LoadedClass, founding: bytes, old: Any) -> tuple[Any, dict[str, Any], set[str]]:
+    """Return a new instance, its attributes, and the names of those that survive a snapshot."""
     try:
         _, args, kwargs = loads(founding, loaded.names)
         with APPLY_CONTEXT.constructing():
             made = loaded.cls(*args, **kwargs)
-        attributes = attributes_of(made)
-        return attributes, {*attributes_of(object_from_state(loaded.cls, object_state(made))), *added_attributes(made)}
+        restored = object_from_state(loaded.cls, object_state(made))
+        return made, attributes_of(made), {*attributes_of(restored), *added_attributes(made)}
     except Exception:  # the constructor's signature has changed, so inspect its code instead
         never_set = declared_attributes(type(old)) - attributes_of(old).keys()
         names = declared_attributes(loaded.cls) - never_set
-        return dict.fromkeys(names, _UNKNOWN_VALUE), names
+        return None, dict.fromkeys(sorted(names), _UNKNOWN_VALUE), names
 
 
 def _state_format(cls: type) -> tuple[Any, ...]:
@@ -248,40 +217,21 @@ def _state_format(cls: type) -> tuple[Any, ...]:
     return *(getattr(hook, "__code__", hook) for hook in hooks), slots_of(cls)
 
 
-def _is_constant_or_empty_container(value: Any) -> bool:
-    if isinstance(value, tuple(PLAIN_TYPES)):
-        return True
-    if type(value) is tuple:
-        return all(map(_is_constant_or_empty_container, value))
-    try:
-        return len(value) == 0
-    except Exception:
-        return False
-
-
 def has_same_migration(old: type, new: type) -> bool:
     """Return whether ``new`` is a version of ``old`` that has kept its migration hook unedited."""
-    if old.__name__ != new.__name__ or MIGRATE_HOOK not in vars(old) or MIGRATE_HOOK not in vars(new):
-        return False
-    before, after = (fingerprint_class(cls, (), {}).parts for cls in (old, new))
-    return f"{new.__name__}.{MIGRATE_HOOK}" not in edited_parts(before, after)
+    old_names, new_names = ([base.__name__ for base in cls.__mro__] for cls in (old, new))
+    is_related = old.__name__ in new_names[1:] or new.__name__ in old_names[1:]  # a subclass has its own migration
+    is_version = old.__name__ == new.__name__ or not is_related
+    return is_version and MIGRATE_HOOK in vars(new) and _migration_code(old) == _migration_code(new)
 
 
-def _attribute_digests(obj: Any, owner: Owner) -> dict[str, bytes]:
-    """References to the object itself do not count, because its stand-in is empty until the migration has run."""
-
-    def content(value: Any) -> Any:
-        return None if value is obj or value is owner.referenced else state_content(value)
-
-    return {name: digest_of(value, content) for name, value in saved_attributes(obj).items()}
-
-
-def _check_unchanged(before: Mapping[str, bytes], after: Mapping[str, bytes]) -> None:
-    if changed := sorted(name for name, digest in before.items() if after.get(name) != digest):
-        raise ValueError(
-            f"the stored class has the same {MIGRATE_HOOK}, and running it again would change {', '.join(changed)}. "
-            "Remove that method. If it should run again, first upgrade to the class without it"
-        )
+def _migration_code(cls: type) -> list[tuple[Any, ...]]:
+    """Return the hook's own code without its position, and without anything that commands can change."""
+    return [
+        (code.co_code, code.co_names, [(type(each), each) for each in code.co_consts if type(each) is not CodeType])
+        for function in underlying_functions(vars(cls).get(MIGRATE_HOOK))
+        for code in nested_code_objects(function.__code__)
+    ]
 
 
 def migrate(
@@ -291,39 +241,39 @@ def migrate(
     store_values: Callable[[], None],
     *,
     is_migrated: bool = False,
-    is_repeat: bool = False,
+    check: Callable[[Any], None] = lambda _: None,
 ) -> list[Any]:
     """Build an instance of the new class from a copy of the old state. Raise UpgradeFailed or ClassNotLoadable.
 
     ``store_values`` stores the values of DiskDicts that the migration has changed in place. The result is the
     instance, followed by any objects that stand for it in its own state (see `dump_object`). If the state
-    ``is_migrated`` already, the migration hook does not run. With ``is_repeat``, it must change no attribute.
+    ``is_migrated`` already, the migration hook does not run. ``check`` gets the instance, and may complete its parts.
     """
+    is_checking = False
     try:
         if APPLY_CONTEXT.predates(RECOVERY_RULES) and not marks_a_command(loaded.cls):  # as an older node refuses it
             raise BadConfiguration(f"{loaded.cls.__name__} has no method marked with @rayraft.command")
         marked_methods(loaded.cls)
         check_class_attributes(loaded.cls)
-        owner, aliases, must_stay = Owner(loaded.cls), [], {}
+        owner, aliases = Owner(loaded.cls), []
         content = owner.load(loads, state, loaded.names)
         if MIGRATE_HOOK in vars(loaded.cls) and not is_migrated:  # an inherited hook was written for an earlier upgrade
-            old_object = _build_old(old, owner, content)
-            if is_repeat:
-                must_stay = _attribute_digests(old_object, owner)
-            new = getattr(loaded.cls, MIGRATE_HOOK)(old_object)
+            new = getattr(loaded.cls, MIGRATE_HOOK)(_build_old(old, owner, content))
             if owner.referenced is not None:
                 aliases = [owner.referenced]
                 if hasattr(new, "__dict__"):  # the checks that follow also visit the alias
                     owner.referenced.__dict__ = vars(new)
             if type(new) is not loaded.cls:
                 raise TypeError(f"{MIGRATE_HOOK} must return a {loaded.cls.__name__}, not a {type(new).__name__}")
+            _complete_migrated(old, new, _load_values(loaded, new))
         else:
             new = _build(old, owner, content)
-            for name, value in loads(loaded.values, loaded.names).items() if loaded.values else ():
+            for name, value in _load_values(loaded, new).items():
                 set_attribute(new, name, value)
         store_values()
-        if must_stay:
-            _check_unchanged(must_stay, _attribute_digests(new, owner))
+        is_checking = True
+        check(new)
+        store_values()
         added = {} if APPLY_CONTEXT.predates(WHOLE_STATE_RULES) else added_attributes(new)
         _check_picklable((object_state(new), added), loaded)  # otherwise no snapshot could ever be saved again
     except (ImportError, MemoryError) as error:  # the problem may be specific to this node
@@ -331,11 +281,31 @@ def migrate(
             f"the state cannot be migrated to {qualified_class_name(loaded.cls)}", error
         ) from error
     except BaseException as error:
+        if is_checking and isinstance(error, (UpgradeFailed, ClassNotLoadable)):
+            raise
         raise UpgradeFailed(
             f"the state cannot be migrated to {qualified_class_name(loaded.cls)}, so nothing was changed: "
             f"{type(error).__name__}: {error}"
         ) from error
     return [new, *aliases]
+
+
+def _load_values(loaded: LoadedClass, new: Any) -> dict[str, Any]:
+    return Owner(loaded.cls, new).load(loads, loaded.values, loaded.names) if loaded.values else {}
+
+
+def _complete_migrated(old: type, new: Any, values: dict[str, Any]) -> None:
+    """Set the new attributes that a migration has left out, unless it may have overlooked a rename."""
+    held = attributes_of(new)
+    edit = compare_classes(old, type(new), values)
+    if renames := edit.renames(held, edit.added.keys() - (values.keys() - held.keys())):
+        raise ValueError(
+            f"{MIGRATE_HOOK} keeps the removed {', '.join(renames)}, and does not set {', '.join(renames.values())}. "
+            "Set the new attributes there, or drop the old ones"
+        )
+    for name, value in values.items():
+        if name not in held:
+            set_attribute(new, name, value)
 
 
 def check_state_is_readable(cls: type, state: Any, error: type[Exception]) -> None:
@@ -371,60 +341,3 @@ def _is_picklable(value: Any, loaded: LoadedClass) -> bool:
     except Exception:
         return False
     return True
-
-
-def generate_migration_hook(cls: type, others: Collection[str]) -> str:
-    """Return the source of a migration method that sets the new attributes ``others`` as ``__init__`` does."""
-    written = _init_assignments(cls)
-    assignments = [_assignment_line(cls, name, written.get(name)) for name in others]
-    return _hook_source(cls, [*_attribute_copy_lines(cls, others), *assignments])
-
-
-def _hook_source(cls: type, statements: Iterable[str]) -> str:
-    # The state of a `KeyValue` lacks the attributes of a subclass, and the new class may save it in another form.
-    reload = [] if store_base(cls) is None else ["new.__setstate__(new.__getstate__())"]
-    body = ["new = cls.__new__(cls)", *statements, *reload, "return new"]
-    lines = ["@classmethod", f"def {MIGRATE_HOOK}(cls, old):", *(f"    {line}" for line in body)]
-    return textwrap.indent("\n".join(lines), "    ")
-
-
-def _attribute_copy_lines(cls: type, others: Collection[str]) -> Iterator[str]:
-    """Yield the source lines of a generated migration method that copy the old object's attributes."""
-    if hasattr(cls, "__setstate__") and hasattr(cls, "__getstate__") and store_base(cls) is None:
-        yield "new.__setstate__(old.__getstate__())"
-        return
-    if cls.__dictoffset__:
-        yield "new.__dict__.update(old.__dict__)"
-    yield from (_assignment_line(cls, name, f"old.{name}") for name in slots_of(cls) if name not in others)
-
-
-def _assignment_line(cls: type, name: str, code: str | None) -> str:
-    """Return the source line of a generated migration method that sets an attribute to ``code`` or a placeholder."""
-    value, comment = code or "...", "" if code else "  # the value for the stored data"
-    if is_private_field(cls, name):
-        name, value = PYDANTIC_PRIVATE, f'{{**(new.{PYDANTIC_PRIVATE} or {{}}), "{name}": {value}}}'
-    if inspect.getattr_static(cls, "__setattr__") is object.__setattr__:
-        return f"new.{name} = {value}{comment}"
-    return f'object.__setattr__(new, "{name}", {value}){comment}'
-
-
-def _init_assignments(cls: type) -> dict[str, str]:
-    """Return the source of each value that ``__init__`` assigns to an attribute, with `self` renamed to `new`.
-
-    Values that depend on the constructor's arguments are omitted.
-    """
-    constructor = inspect.getattr_static(cls, "__init__")
-    own, *others = signature_of(constructor).parameters
-    assignments: dict[str, str] = {}
-    for node in ast.walk(function_syntax_tree(constructor)):
-        if not isinstance(node, (ast.Assign, ast.AnnAssign)) or node.value is None:
-            continue
-        used = [each for each in ast.walk(node.value) if isinstance(each, ast.Name)]
-        if any(name.id in others for name in used):
-            continue
-        for name in used:
-            name.id = "new" if name.id == own else name.id
-        for target in node.targets if isinstance(node, ast.Assign) else [node.target]:
-            if isinstance(target, ast.Attribute) and ast.unparse(target.value) == own:
-                assignments[target.attr] = ast.unparse(node.value)
-    return assignments

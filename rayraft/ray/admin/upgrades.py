@@ -21,8 +21,9 @@ from rayraft.machine.code.classes import (
 )
 from rayraft.machine.code.fingerprint import edited_parts, fingerprint_class
 from rayraft.machine.code.former_names import ModuleAndName, is_class_available, is_importable, moved_class_hint
-from rayraft.machine.code.migration import MIGRATE_HOOK, UnpicklableAttributes, generate_migration_hook
+from rayraft.machine.code.migration import MIGRATE_HOOK, UnpicklableAttributes
 from rayraft.machine.code.modules import BUILTIN_CLASSES, Sources, unpack_sources
+from rayraft.machine.code.remedies import generate_migration_hook
 from rayraft.machine.code.successors import StoredClasses, changed_classes, find_successors
 from rayraft.machine.objects import UPGRADE_COMMAND
 from rayraft.machine.sharding.rollout import for_single_group
@@ -202,11 +203,11 @@ def add_new_attributes(cluster: GroupActors, packed: bytes, node: NodeId, cls: t
         )
     if attributes.others:
         names = ", ".join(attributes.others)
-        hook = MIGRATE_HOOK if cls is None else generate_migration_hook(cls, [*attributes.others, *attributes.plain])
+        hook = MIGRATE_HOOK if cls is None else generate_migration_hook(cls, attributes.others)
         raise UpgradeFailed(
             f"{cluster.name!r} was not upgraded to the new {name}, and nothing was changed: the stored "
-            f"object has no {names}, which the new __init__ sets. Add this to the class, with values that suit the "
-            f"stored data:\n\n{hook}\n"
+            f"object has no {names}, which the new __init__ sets. Add this to the class, in place of any earlier "
+            f"migration:\n\n{hook}\n"
         )
     if not attributes.plain:
         return packed

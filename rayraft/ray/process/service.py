@@ -16,11 +16,12 @@ from rayraft.errors import (
     UpgradeFailed,
 )
 from rayraft.machine.ambient.time_zone import local_zone, use_zone
+from rayraft.machine.api.services import Services
 from rayraft.machine.code.classes import load_class
 from rayraft.machine.code.fingerprint import Code
 from rayraft.machine.code.initial_arguments import plain_arguments
 from rayraft.machine.code.migration import NewAttributes, UnpicklableAttributes, new_attributes
-from rayraft.machine.disk.rows import RowStore, current_rows
+from rayraft.machine.disk.rows import current_rows
 from rayraft.machine.pickling.fidelity.losses import LossCounts
 from rayraft.machine.pickling.stored_source import dumps_with_source
 from rayraft.machine.pickling.unpickling import loads_call
@@ -233,22 +234,17 @@ class NodeService:
         machine = self.lifecycle.state_machine()
         stores = self._disk.identity is None or self._disk.spec.node_id not in self._disk.identity.witnesses
 
-        def between_turns(_: Replica) -> tuple[bytes, LossCounts, RowStore, list[tuple[str, bytes]], int]:
+        def between_turns(_: Replica) -> tuple[bytes, LossCounts, Services, int]:
             # On this thread, because the new modules become importable and no other thread may see them.
             loaded = machine.instance.load_packed_class(packed) if stores else machine.instance.loaded_class
-            return (
-                *machine.upgrades.prepare(loaded),
-                machine.rows.scratch_copy(),
-                machine.upgrades.pickled_timer_calls(),
-                machine.version,
-            )
+            return *machine.upgrades.prepare(loaded), machine.services.scratch_copy(), machine.version
 
         if stores:
             self._check_memory_for_upgrade(0)
-        state, losses, rows, calls, version = self._run_when_state_is_idle(between_turns)
+        state, losses, scratch, version = self._run_when_state_is_idle(between_turns)
         if stores:
             self._check_memory_for_upgrade(len(state))
-            machine.upgrades.dry_run(state, packed, rows, calls, losses)
+            machine.upgrades.dry_run(state, packed, scratch, losses)
         machine.snapshots.given_class = bytes  # the class passed to `start` may be older than the new one
         self._disk.record_upgrade()
         return int(version)

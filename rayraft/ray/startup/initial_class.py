@@ -69,8 +69,7 @@ class NodeMachine(ObjectMachine):
         """
         cls, script_code = self.cls, self._script_code
         code = fingerprint_class(cls, modules, shipped_sources(cls))
-        would_migrate_again = hasattr(cls, "__rayraft_migrate__")
-        if self.instance.loaded_class.names.has_code_from_program and not would_migrate_again:
+        if self.instance.loaded_class.names.has_code_from_program:
             # No comparison across versions shows every edit. An upgrade stores the code that later commands run.
             code.parts["its version of Python"] = "", ""
         if script_code is None or script_code[0] is not cls:

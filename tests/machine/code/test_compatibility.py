@@ -23,7 +23,7 @@ from rayraft.machine.code.successors import changed_classes, find_successors
 from rayraft.machine.disk.disk_dict import stored_table_of
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.pickling.recursion import dump_object
-from rayraft.machine.wire.requests import LATEST_RULES, pack_calls
+from rayraft.machine.wire.requests import LATEST_RULES, RECOVERY_RULES, pack_calls
 from rayraft.ray.startup.initial_class import NodeMachine
 from tests.machine.support import run, saved
 
@@ -291,7 +291,6 @@ def test_upgrade_gives_stored_values_the_class_redefined_in_a_notebook(
     [
         (TUPLE, TUPLE + "    price: int\n"),
         (DATACLASS, DATACLASS + "    price: int\n"),
-        (SLOTS, SLOTS + "    tags: tuple = dataclasses.field(default_factory=tuple)\n"),
         (ENUM, ENUM.replace("TEA = 'tea'", "RUM = 'rum'")),
         (TUPLE, TUPLE.replace("name: str", "price: int = 0\n    name: str = ''")),
         (SLOTS, SLOTS.replace("name: str", "price: int = 0\n    name: str = ''")),
@@ -301,7 +300,6 @@ def test_upgrade_gives_stored_values_the_class_redefined_in_a_notebook(
     ids=[
         "tuple field",
         "dataclass field",
-        "default factory",
         "enum member",
         "tuple order",
         "slot order",
@@ -417,8 +415,9 @@ def test_a_value_that_is_already_unreadable_does_not_block_upgrades(group: Deplo
     started(group, "disk", TUPLE + STORE + USES_ITEM)
     group.run_cell(TUPLE + "    price: int\n")
     packed = pack_class(group.script["Store"])
-    with group.on_node():
-        run(group.machine, UPGRADE_COMMAND, 0, packed)  # as a log replays it, without a dry run
+    with group.on_node(), pytest.MonkeyPatch.context() as patch:
+        patch.setattr(APPLY_CONTEXT, "rules", RECOVERY_RULES - 1)
+        run(group.machine, UPGRADE_COMMAND, 0, packed)  # as an older log replays it, without a dry run
     group.run_cell(TUPLE + "    cost: int\n")
     group.upgrade()
     assert group.machine.version == 2

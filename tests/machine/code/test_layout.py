@@ -11,7 +11,8 @@ from rayraft.errors import UpgradeFailed
 from rayraft.machine.api.decorators import command
 from rayraft.machine.code.classes import load_class, pack_class, with_new_attribute_values
 from rayraft.machine.code.layout import attributes_of
-from rayraft.machine.code.migration import NewAttributes, generate_migration_hook, new_attributes
+from rayraft.machine.code.migration import NewAttributes, new_attributes
+from rayraft.machine.code.remedies import generate_migration_hook
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.pickling.state import object_from_state, object_state
 from tests.machine.support import run
@@ -142,6 +143,8 @@ def found(machine: ObjectMachine, new: type) -> NewAttributes:
     [
         (Model, ModelWithField, "limit", 7),
         (Model, ModelWithPrivate, "_limit", 7),
+        (Model, ModelWithList, "limit", [7]),
+        (Model, ModelWithPrivateList, "_limit", [7]),
         (Slotted, SlottedWithField, "limit", 7),
         (Attrs, AttrsWithField, "limit", 7),
         (Frozen, FrozenWithField, "limit", 7),
@@ -149,7 +152,7 @@ def found(machine: ObjectMachine, new: type) -> NewAttributes:
         (Custom, CustomWithDefault, "limit", 3),
     ],
 )
-def test_upgrade_gives_a_new_field_its_default(old: type, new: type, name: str, value: int) -> None:
+def test_upgrade_gives_a_new_field_its_default(old: type, new: type, name: str, value: Any) -> None:
     machine = stocked(old)
     added = found(machine, new)
     assert added.others == ()
@@ -164,12 +167,10 @@ def test_upgrade_gives_a_new_field_its_default(old: type, new: type, name: str, 
     ("old", "new", "name"),
     [
         (Model, ModelWithRequired, "limit"),
-        (Model, ModelWithList, "limit"),
-        (Model, ModelWithPrivateList, "_limit"),
         (Attrs, AttrsWithRequired, "limit"),
     ],
 )
-def test_upgrade_reports_a_new_field_without_a_simple_default(old: type, new: type, name: str) -> None:
+def test_upgrade_reports_a_new_field_without_a_default(old: type, new: type, name: str) -> None:
     assert found(stocked(old), new).others == (name,)
 
 

@@ -14,8 +14,10 @@ from sortedcontainers import SortedList
 from rayraft.errors import UpgradeFailed
 from rayraft.machine.api.decorators import command
 from rayraft.machine.code.classes import load_class, pack_class, with_new_attribute_values
-from rayraft.machine.code.migration import NO_NEW_ATTRIBUTES, generate_migration_hook, new_attributes
+from rayraft.machine.code.migration import NO_NEW_ATTRIBUTES, new_attributes
+from rayraft.machine.code.remedies import generate_migration_hook
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
+from rayraft.machine.wire.requests import RECOVERY_RULES
 from tests.machine.support import run
 
 
@@ -66,6 +68,7 @@ class Itself(Index):
         self.coins = coins
 
 
+INDEX_CONSTRUCTOR = Index.__init__
 MACHINE = cloudpickle.dumps((Till, (9,), {}))
 
 
@@ -96,34 +99,32 @@ def test_upgrade_adds_new_attributes_that_have_simple_initial_values() -> None:
     }
 
 
-def test_computed_attributes_are_reported_with_a_generated_migration_hook() -> None:
-    hook = generate_migration_hook(Index, ["index", "steps", "total"])  # first: loading it here removes its source
-    new = found(Index)
-    assert (set(new.plain), new.others) == ({"total"}, ("index", "steps"))
-    assert hook.replace("(place, coin)", "place, coin") == (  # as Python 3.10 does
-        "    @classmethod\n"
-        "    def __rayraft_migrate__(cls, old):\n"
-        "        new = cls.__new__(cls)\n"
-        "        new.__dict__.update(old.__dict__)\n"
-        "        new.index = {coin: place for place, coin in enumerate(new.coins)}\n"
-        "        new.steps = ...  # the value for the stored data\n"
-        "        new.total = 0\n"
-        "        return new"
-    )
+def test_computed_attributes_get_the_values_of_a_new_instance() -> None:
+    assert found(Index).plain == {"total": "0", "index": "{1: 0, 2: 1}", "steps": "[1]"}
+
+
+def test_generated_migration_hook_sets_attributes_as_the_constructor_does(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Index, "__init__", INDEX_CONSTRUCTOR)  # loading the class in this process removes its source
     scope: dict[str, Any] = {}
-    exec("class Mended:\n" + hook, scope)
+    exec("class Mended:\n" + generate_migration_hook(Index, ["index", "steps"]), scope)
     old = Till()
     old.coins = [7]
-    assert vars(scope["Mended"].__rayraft_migrate__(old))["index"] == {7: 0}
+    assert vars(scope["Mended"].__rayraft_migrate__(old)) == {"coins": [7], "index": {7: 0}, "steps": [1]}
 
 
 def test_new_attributes_are_found_when_the_constructor_signature_changes() -> None:
     assert found(Demanding) == ({}, b"", ("more",))
 
 
-@pytest.mark.parametrize("cls", [Till, Hooked])
-def test_upgrade_adds_no_attributes_if_the_class_is_unchanged_or_has_a_migration_hook(cls: type) -> None:
-    assert found(cls) == NO_NEW_ATTRIBUTES
+def test_upgrade_adds_no_attributes_if_the_class_is_unchanged() -> None:
+    assert found(Till) == NO_NEW_ATTRIBUTES
+
+
+def test_older_members_get_no_values_beside_a_migration_and_cannot_skip_one() -> None:
+    loaded = load_class(pack_class(Hooked))
+    assert new_attributes(Till(), loaded, MACHINE, RECOVERY_RULES - 1) == NO_NEW_ATTRIBUTES
+    with pytest.raises(UpgradeFailed, match="would run a second time"):
+        new_attributes(Hooked(), loaded, MACHINE, RECOVERY_RULES - 1)
 
 
 def test_upgrade_is_rejected_if_a_custom_setstate_would_leave_new_attributes_unset() -> None:
@@ -159,7 +160,7 @@ def test_renamed_default_in_the_class_body_is_refused() -> None:
     class Before:
         total = 0
 
-    class After(Renamed):
+    class After:
         amount = 0
 
         def __init__(self, limit: int = 5) -> None: ...

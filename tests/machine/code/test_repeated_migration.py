@@ -4,11 +4,10 @@ from typing import Any
 
 import pytest
 
-from rayraft.errors import UpgradeFailed
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.code.classes import pack_class
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
-from rayraft.machine.wire.requests import LATEST_RULES
+from rayraft.machine.wire.requests import LATEST_RULES, RECOVERY_RULES
 from tests.machine.disk.support import on_engine
 from tests.machine.support import run
 
@@ -60,22 +59,20 @@ def bank(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Ban
     return Bank(*request.param)
 
 
-def test_migration_that_would_convert_twice_is_refused_and_both_remedies_work(bank: Bank) -> None:
+def test_migration_that_stays_in_the_class_is_skipped_until_it_has_been_removed(bank: Bank) -> None:
     bank.upgrade(1, TO_CENTS)
-    with pytest.raises(UpgradeFailed, match=r"running it again would change accounts\. Remove"):
-        bank.upgrade(2, TO_CENTS)
-    assert run(bank.machine, "read") == (500, 1)
-    bank.upgrade(2)
+    bank.upgrade(2, TO_CENTS)
     assert run(bank.machine, "read") == (500, 2)
+    bank.upgrade(2)
     bank.upgrade(3, TO_CENTS)
     assert run(bank.machine, "read") == (50_000, 3)
 
 
-def test_migration_that_changes_nothing_the_second_time_may_stay(bank: Bank) -> None:
-    once = 'new.accounts["ann"][0] = max(500, new.accounts["ann"][0])'
-    bank.upgrade(1, once)
-    bank.upgrade(2, once)
-    assert run(bank.machine, "read") == (500, 2)
+def test_older_entry_runs_the_migration_again(bank: Bank, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(APPLY_CONTEXT, "rules", RECOVERY_RULES - 1)
+    bank.upgrade(1, TO_CENTS)
+    bank.upgrade(2, TO_CENTS)
+    assert run(bank.machine, "read") == (50_000, 2)
 
 
 def test_edited_migration_runs(bank: Bank) -> None:

@@ -199,13 +199,13 @@ class WithNewAttribute(WithTuple):
 class WithComputedAttribute(WithNewAttribute):
     def __init__(self) -> None:
         super().__init__()
-        self.limit: Any = [5]
+        self.limit: Any = [5, self._data]
 
 
 class InheritsMethods(Stored):
     def __init__(self) -> None:
         super().__init__()
-        self.limit = [5]
+        self.limit = [5, self._data]
 
 
 CONSTRUCTORS = {cls: vars(cls)["__init__"] for cls in (Conn, WithComputedAttribute, InheritsMethods)}
@@ -218,7 +218,7 @@ def test_same_upgrade_may_add_an_attribute(machine: ObjectMachine) -> None:
 @pytest.mark.parametrize("cls", [WithComputedAttribute, InheritsMethods])
 def test_printed_migration_keeps_the_other_attributes(machine: ObjectMachine, cls: type) -> None:
     mended = with_remedy(machine, cls, "has no limit")
-    assert upgraded(machine, mended) == {"n": 2, "db": cls is WithComputedAttribute, "limit": [5]}
+    assert upgraded(machine, mended) == {"n": 2, "db": cls is WithComputedAttribute, "limit": [5, {"a": 1, "b": 1}]}
 
 
 def test_migration_gets_the_attributes_of_an_object_that_cannot_be_pickled(machine: ObjectMachine) -> None:

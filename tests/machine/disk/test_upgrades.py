@@ -134,7 +134,7 @@ def test_upgrade_adds_a_new_disk_dict_attribute_without_a_migration_hook() -> No
 def test_migration_hook_can_convert_a_dict_to_a_disk_dict_and_rewrite_values() -> None:
     machine = on_engine(Lists)
     before = run(machine, "content")
-    machine.upgrades.dry_run(machine.upgrades.pickled_state(), pack_class(Rewritten), machine.rows.scratch_copy())
+    machine.upgrades.dry_run(machine.upgrades.pickled_state(), pack_class(Rewritten), machine.services.scratch_copy())
     assert run(machine, "content") == before, "the dry run has changed live rows"
     upgrade(machine, Rewritten)
     assert run(restarted(machine, Lists), "content") == {
