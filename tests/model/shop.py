@@ -45,7 +45,7 @@ class Store:
 _MIGRATION = """
     @classmethod
     def __rayraft_migrate__(cls, old):
-        target_unit = {unit}  # each release has its own migration, because an unedited one may not run again
+        target_unit = {unit}  # each release has its own migration, because an unedited one is skipped
         new = cls()
         vars(new).update(vars(old), fee=old.fee * 2, collected=old.collected * 2)
         for name in list(new.bills):

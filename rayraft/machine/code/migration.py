@@ -16,13 +16,14 @@ from rayraft.machine.code.canonical import qualified_class_name
 from rayraft.machine.code.classes import LoadedClass, not_loadable_error
 from rayraft.machine.code.edits import MIGRATE_HOOK as MIGRATE_HOOK
 from rayraft.machine.code.edits import compare_classes
-from rayraft.machine.code.functions import nested_code_objects, underlying_functions
+from rayraft.machine.code.functions import closure_values, nested_code_objects, underlying_functions
 from rayraft.machine.code.layout import attributes_of, declared_attributes, set_attribute, slots_of
 from rayraft.machine.code.modules import KEYVALUE_MODULE
 from rayraft.machine.code.remedies import describe_renames, generate_migration_hook
 from rayraft.machine.code.store_state import ConvertedState, build_converted, needs_conversion
 from rayraft.machine.disk.disk_dict import DiskDict, check_class_attributes
 from rayraft.machine.disk.references import reachable_parts
+from rayraft.machine.pickling.arguments import PLAIN_TYPES
 from rayraft.machine.pickling.by_value import pickle_with_visitor
 from rayraft.machine.pickling.fidelity.identity import Owner, existing_owner
 from rayraft.machine.pickling.locks import is_lock_class, reduce_lock, saves_locks
@@ -225,12 +226,16 @@ def has_same_migration(old: type, new: type) -> bool:
     return is_version and MIGRATE_HOOK in vars(new) and _migration_code(old) == _migration_code(new)
 
 
-def _migration_code(cls: type) -> list[tuple[Any, ...]]:
-    """Return the hook's own code without its position, and without anything that commands can change."""
+def _migration_code(cls: type) -> list[Any]:
+    """Return the hook's code and closure without their positions, and without anything that commands can change."""
+    hooks = [*underlying_functions(vars(cls).get(MIGRATE_HOOK))]
+    values = [value for hook in hooks for value in closure_values(hook).values()]
+    functions = [each for each in [*hooks, *values] if type(each) is FunctionType]
+    codes = [code for function in functions for code in nested_code_objects(function.__code__)]
     return [
-        (code.co_code, code.co_names, [(type(each), each) for each in code.co_consts if type(each) is not CodeType])
-        for function in underlying_functions(vars(cls).get(MIGRATE_HOOK))
-        for code in nested_code_objects(function.__code__)
+        [repr(value) for value in values if type(value) in PLAIN_TYPES],
+        [(code.co_code, code.co_names) for code in codes],
+        [(type(each), each) for code in codes for each in code.co_consts if type(each) is not CodeType],
     ]
 
 
