@@ -96,11 +96,12 @@ def _assigned(cls: type, only: Collection[str] | None = None) -> Iterator[str]:
 def default_factory(obj: Any, name: str) -> Callable[[], Any] | None:
     """Return what makes the initial value of a field of a dataclass, a Pydantic model or an attrs class, if any."""
     cls = type(obj)
+    field: Any
     if (field := getattr(cls, "__pydantic_fields__", {}).get(name)) is not None:
         factory = partial(field.get_default, call_default_factory=True, validated_data=vars(obj))
         return None if field.is_required() else factory
     if (field := getattr(cls, "__private_attributes__", {}).get(name)) is not None:
-        return field.default_factory or field.get_default
+        return partial(field.default_factory or field.get_default)
     if (field := getattr(cls, "__dataclass_fields__", {}).get(name)) is not None:
         has_default = type(field.default) is not type(dataclasses.MISSING)  # a pickled class has a copy of that value
         get_default = (lambda: field.default) if has_default else None

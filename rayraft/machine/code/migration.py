@@ -43,7 +43,7 @@ from rayraft.machine.wire.requests import LATEST_RULES, RECOVERY_RULES, WHOLE_ST
 class NewAttributes(NamedTuple):
     plain: Mapping[str, str]  # name -> repr of the value
     values: bytes  # the same names with their values, pickled
-    others: tuple[str, ...]  # names whose values are unknown, or include a part of another attribute
+    others: tuple[str, ...]  # names whose values are unknown or unpicklable, or include a part of another attribute
 
 
 class UnpicklableAttributes(NamedTuple):
@@ -78,8 +78,8 @@ def new_attributes(
         fresh, made, durable = _construct(loaded, founding, old)
     before, same_format = attributes_of(old).keys(), _state_format(cls) == _state_format(type(old))
     if MIGRATE_HOOK in vars(cls) and not is_repeat:  # it may leave the new attributes to the upgrade
-        names = {name for name in made.keys() & durable - before if _is_picklable(made[name], loaded)}
-        return _initial_values(loaded, fresh, made, names if rules >= RECOVERY_RULES else set())._replace(others=())
+        names = made.keys() & durable - before if rules >= RECOVERY_RULES else set()
+        return _initial_values(loaded, fresh, made, names)._replace(others=())
     if rules < WHOLE_STATE_RULES and needs_conversion(type(old), cls):
         raise UpgradeFailed(
             "a KeyValue can get its own __getstate__ only once every member has run this version of rayraft. Bring "
@@ -124,12 +124,17 @@ def new_attributes(
 
 def _initial_values(loaded: LoadedClass, fresh: Any, made: dict[str, Any], names: set[str]) -> NewAttributes:
     """Pickle the attributes ``names`` of the ``fresh`` instance, in which that instance stands for the upgraded one."""
+    if not names:
+        return NO_NEW_ATTRIBUTES
     parts = reachable_parts([value for name, value in made.items() if name not in names], {id(fresh)})
-    discarded = {id(part) for part in parts if type(part).__hash__ in (None, object.__hash__) and not callable(part)}
+    mutable_hashes: tuple[object, ...] = None, object.__hash__
+    discarded = {id(part) for part in parts if type(part).__hash__ in mutable_hashes and not callable(part)}
     others = {
         name
         for name in names
-        if made[name] is _UNKNOWN_VALUE or not discarded.isdisjoint(map(id, reachable_parts(made[name], {id(fresh)})))
+        if made[name] is _UNKNOWN_VALUE
+        or not _is_picklable(made[name], loaded)
+        or not discarded.isdisjoint(map(id, reachable_parts(made[name], {id(fresh)})))
     }
     plain = {name: value for name, value in made.items() if name in names and name not in others}
 
@@ -270,7 +275,8 @@ def migrate(
                     owner.referenced.__dict__ = vars(new)
             if type(new) is not loaded.cls:
                 raise TypeError(f"{MIGRATE_HOOK} must return a {loaded.cls.__name__}, not a {type(new).__name__}")
-            _complete_migrated(old, new, _load_values(loaded, new))
+            if loaded.values:
+                _complete_migrated(old, new, _load_values(loaded, new))
         else:
             new = _build(old, owner, content)
             for name, value in _load_values(loaded, new).items():
