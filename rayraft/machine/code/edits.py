@@ -105,7 +105,7 @@ def default_factory(obj: Any, name: str) -> Callable[[], Any] | None:
     if (field := getattr(cls, "__dataclass_fields__", {}).get(name)) is not None:
         has_default = type(field.default) is not type(dataclasses.MISSING)  # a pickled class has a copy of that value
         get_default = (lambda: field.default) if has_default else None
-        return field.default_factory if callable(field.default_factory) else get_default
+        return partial(field.default_factory) if callable(field.default_factory) else get_default
     if (field := getattr(getattr(cls, "__attrs_attrs__", None), name, None)) is not None:
         if hasattr(field.default, "takes_self"):
             return partial(field.default.factory, obj) if field.default.takes_self else partial(field.default.factory)
