@@ -135,7 +135,7 @@ def check_locks_and_jobs(office: Any) -> None:
 def check_workflow(script: dict[str, Any], office: Any, harbor: Any, stock: Any) -> None:
     voyage = rayraft.Flow(office, "voyage")
     voyage.send("Oslo")
-    with pytest.raises(rayraft.Unreadable, match=r"upgrade\(function\), then call run\.retry"):
+    with pytest.raises(rayraft.Unreadable, match=r"upgrade\(function, run\.name\), then call run\.retry"):
         voyage.result(HANG_TIMEOUT)  # no worker has the script
     assert rayraft.Flows(office).upgrade(script["voyage"], prefix="voyage") == 1
     assert voyage.retry()
