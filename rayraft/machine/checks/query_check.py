@@ -63,6 +63,7 @@ class QueryCheck:
         self._has_deep_guard = False  # a guard has changed more than a shallow snapshot can restore
         self._hasher = AttributeHasher()
         self._is_cheap = True
+        self.seconds_spent = 0.0  # on all comparisons of digests
         self._paid_until = 0.0  # when the time spent on checks is within `MAX_TIME_SHARE` again
         self._fingerprint: Fingerprint | None = None  # of the present state
 
@@ -237,8 +238,10 @@ class QueryCheck:
         return fingerprint
 
     def _charge(self, began: float) -> None:
+        seconds = time.monotonic() - began
+        self.seconds_spent += seconds
         if not self._is_cheap:
-            self._paid_until = max(self._paid_until, began) + (time.monotonic() - began) / MAX_TIME_SHARE
+            self._paid_until = max(self._paid_until, began) + seconds / MAX_TIME_SHARE
 
     def _state_digest(self, deadline: float) -> bytes | None:
         """Hash what a snapshot holds. The class's digest hook may cover only a part of that."""

@@ -356,13 +356,13 @@ class QueryRunner:
                     is_forked = call is None
                     if is_forked and queries.has_user_class:
                         reseed_global_generators(self._machine.description.cls)
-                    began = time.monotonic()
+                    began = self._time_without_checks()
                     budget = ResultSizeBudget() if job.fetched_in_chunks else None
                     try:
                         results = queries.query_results(pack_calls(calls), budget, envelope is not None)
                     except QueryWrites as writes:
                         return msgspec.msgpack.encode(SegmentReport(0, True, None, writes.writers))
-                    seconds = time.monotonic() - began
+                    seconds = self._time_without_checks() - began
             if envelope is not None:
                 prefix, suffix = envelope
                 body_start = stream.write(prefix + _LENGTH_PREFIX.pack(0))  # the length is filled in below
@@ -378,6 +378,10 @@ class QueryRunner:
             stream.seek(len(prefix))
             stream.write(_LENGTH_PREFIX.pack(body_size))
         return msgspec.msgpack.encode(SegmentReport(written, is_last, seconds))
+
+    def _time_without_checks(self) -> float:
+        """Each forked child repeats the check that is due. If that counted, a quick method would stay slow for good."""
+        return time.monotonic() - self._query_check.seconds_spent
 
     # --- slow queries in this process ---------------------------------------------------------------------------------
 

@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -14,6 +15,7 @@ import rayraft
 from rayraft.client.endpoints import ReplyCallback
 from rayraft.formats import keyvalue_1
 from rayraft.machine.calls import decode_results, encode_call, unwrap_result
+from rayraft.machine.checks import query_check
 from rayraft.machine.wire import large_results
 from rayraft.machine.wire.chunks import (
     chunk_has_data,
@@ -427,3 +429,21 @@ def test_query_is_deferred_when_the_event_loop_time_budget_is_spent() -> None:
     assert not answers
     group.step()
     assert result_of(answers) == 200
+
+
+def test_time_of_the_check_for_changes_does_not_keep_a_query_in_forked_children(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    delays: list[float] = []
+    clock = SimpleNamespace(monotonic=lambda: sum(delays), thread_time=lambda: 0.0)
+
+    def slow_digest(value: Any, watch: Any) -> bytes:
+        delays.append(WAIT_TIMEOUT)
+        return b"same"
+
+    monkeypatch.setattr(query_runner, "time", clock)
+    monkeypatch.setattr(query_check, "time", clock)
+    monkeypatch.setattr(query_check, "linear_digest", slow_digest)
+    with forking(Reports, slow="pid") as (_, reports):
+        assert reports.pid() != os.getpid()
+        assert reports.pid() == os.getpid()
