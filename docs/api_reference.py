@@ -297,12 +297,20 @@ def _type(node: ast.expr, module: str) -> str:
     name = ast.unparse(node)
     if name in PUBLIC_TYPES:
         return PUBLIC_TYPES[name]
+    if name in _type_parameters(module):
+        return TYPE_VARIABLES.get(name, "T")
     alias = _lookup(module, name)
     if alias is None or isinstance(alias.node, ast.ClassDef):
         return name
     if isinstance(alias.node.value, ast.Call):  # a type variable
         return TYPE_VARIABLES.get(name, "T")
     return _type(alias.node.value, alias.module)
+
+
+@functools.cache
+def _type_parameters(module: str) -> set[str]:
+    tree = ast.parse(_source(module))
+    return {node.name for node in ast.walk(tree) if isinstance(node, ast.type_param)}
 
 
 def _union_members(node: ast.expr) -> list[str]:
@@ -338,6 +346,8 @@ def _lookup(module: str, name: str) -> Definition | None:
     """
     for node in reversed(_statements(module)):  # an implementation follows its overloads
         if isinstance(node, (ast.ClassDef, ast.FunctionDef)) and node.name == name:
+            return Definition(node, module)
+        if isinstance(node, ast.TypeAlias) and node.name.id == name:
             return Definition(node, module)
         if isinstance(node, ast.AnnAssign) and ast.unparse(node.target) == name:
             return Definition(node, module)
