@@ -239,7 +239,7 @@ def _migration_code(cls: type) -> list[Any]:
     codes = [code for function in functions for code in nested_code_objects(function.__code__)]
     return [
         [repr(value) for value in values if type(value) in PLAIN_TYPES],
-        [(code.co_code, code.co_names) for code in codes],
+        [(code.co_code, code.co_names, code.co_varnames) for code in codes],
         [(type(each), each) for code in codes for each in code.co_consts if type(each) is not CodeType],
     ]
 
