@@ -29,6 +29,7 @@ class BatchTimes(msgspec.Struct, array_like=True):
     execution: msgspec.Raw = msgspec.Raw()
     reload_triggers: msgspec.Raw = msgspec.Raw()
     seed: msgspec.Raw = msgspec.Raw()
+    hashes_linearly: bool = False
 
 
 _decode_times = msgspec.msgpack.Decoder(BatchTimes).decode
