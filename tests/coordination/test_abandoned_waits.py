@@ -135,8 +135,10 @@ def test_job_granted_to_a_just_cancelled_coroutine_is_requeued(group: Solo, proc
         task = asyncio.create_task(jobs.get.remote())
         while not await asyncio.to_thread(somebody_waits, group):
             await asyncio.sleep(0)
-        others.put("order 17")
         mailbox = Mailbox.for_handle(ann)
+        while not any(each.pending_response for each in mailbox._live_waiters()):  # it has not seen its ticket yet
+            await asyncio.sleep(0)
+        others.put("order 17")
         while not all(each.pending_response.done() for each in mailbox._live_waiters()):  # type: ignore[union-attr]
             threading.Event().wait(0.001)
         task.cancel()

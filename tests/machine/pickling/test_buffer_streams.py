@@ -82,7 +82,7 @@ def test_sessions_store_the_bytes_of_an_ordinary_pickle() -> None:
 def test_unpicklable_result_leaves_the_state_resizable(is_query: bool) -> None:
     state = bytearray(200_000)
     with pytest.raises(TypeError) as caught:
-        (ResultSizeBudget().freeze if is_query else freeze_result)((state, threading.Lock()))
+        (ResultSizeBudget().freeze if is_query else freeze_result)((state, threading.local()))
     state.clear()
     assert caught.traceback
 
