@@ -551,8 +551,9 @@ def _is_command(group: Group, name: str) -> bool:
         return False
     known = ", ".join(sorted(group.commands | group.queries))
     raise AttributeError(
-        f"{group.name!r} has no command or query {name!r} (it has: {known}). If a class marks any method with "
-        "@rayraft.command, the handle has only the marked ones: mark this one too, or remove every @rayraft.command. "
+        f"{group.name!r} has no command or query {name!r} (it has: {known}). To look at the attributes of your own "
+        "class, use rayraft.peek(handle). If a class marks any method with @rayraft.command, the handle has only the "
+        "marked ones: mark this one too, or remove every @rayraft.command. "
         f"{PRIVATE_METHODS}. If you changed the class after the group was started, deploy it with "
         "handle.cluster.upgrade(YourClass) and connect again"
     )

@@ -64,6 +64,11 @@ def test_unknown_method_error_lists_the_available_methods(handle: Handle) -> Non
     assert not hasattr(handle, "__len__")
 
 
+def test_reading_an_attribute_points_to_peek(handle: Handle) -> None:
+    with pytest.raises(AttributeError, match=r"use rayraft\.peek\(handle\)"):
+        _ = handle.runs
+
+
 def test_dir_lists_commands_queries_and_handle_methods(handle: Handle) -> None:
     assert {"put", "get", "scan", "batch", "options"} <= set(dir(handle))
 

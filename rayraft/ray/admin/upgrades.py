@@ -212,7 +212,9 @@ def add_new_attributes(cluster: GroupActors, packed: bytes, node: NodeId, cls: t
     if not attributes.plain:
         return packed
     shown = ", ".join(f"{name} = {value}" for name, value in attributes.plain.items())
-    log.warning("%r: adding the new attributes of %s to the stored object: %s", cluster.name, name, shown)
+    log.warning(
+        "%r: the new attributes of %s start as follows, unless a migration sets them: %s", cluster.name, name, shown
+    )
     return with_new_attribute_values(packed, attributes.values)
 
 

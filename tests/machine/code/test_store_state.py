@@ -136,6 +136,24 @@ def test_new_methods_get_their_own_form_of_the_state(machine: ObjectMachine, cls
     assert upgraded(machine, cls) == {"n": 2, "db": True}
 
 
+def test_the_warning_about_a_new_attribute_allows_for_a_migration(
+    machine: ObjectMachine, caplog: pytest.LogCaptureFixture
+) -> None:
+    class Counted(Stored):
+        def __init__(self) -> None:
+            super().__init__()
+            self.count = 0
+
+        @classmethod
+        def __rayraft_migrate__(cls, old: Any) -> Any:
+            new = cls.__new__(cls)
+            new.__dict__.update(old.__dict__, count=5)
+            return new
+
+    upgrades.add_new_attributes(GROUP, pack_class(Counted), 1, Counted)
+    assert "unless a migration sets them: count = 0" in caplog.text
+
+
 @pytest.mark.parametrize("cls", [DictOnDisk, TupleOnDisk])
 def test_same_upgrade_may_move_the_data_to_disk(machine: ObjectMachine, cls: type) -> None:
     assert upgraded(machine, cls) == {"n": 2, "db": True}
