@@ -10,8 +10,9 @@ import ctypes
 import typing
 from annotationlib import Format, call_evaluate_function
 from collections.abc import Callable
+from contextlib import ContextDecorator
 from functools import partial
-from types import FunctionType
+from types import FunctionType, GetSetDescriptorType
 from typing import Any
 
 import cloudpickle
@@ -46,6 +47,16 @@ def _class_state(original: Callable[[Any], Any], cls: type) -> Any:
     if annotations and type(annotations) is dict:  # a metaclass has a descriptor
         attributes["__annotations__"] = annotations
     return attributes, slots
+
+
+def _reduce_descriptor(descriptor: GetSetDescriptorType) -> tuple[Any, ...]:
+    """Pickle an item of a class's namespace, which the ``__annotate__`` of a method refers to.
+
+    Since Python 3.15, all classes share the descriptors ``__dict__`` and ``__weakref__``. They name `object` as their
+    owner, which lacks them, so any plain class stands in for it.
+    """
+    owner = descriptor.__objclass__
+    return getattr, (ContextDecorator if owner is object else owner, descriptor.__name__)
 
 
 def _reduce_forward_reference(reference: Any) -> tuple[Any, ...]:
@@ -115,5 +126,6 @@ def register_type_hints() -> None:
     reducers[typing.ParamSpecKwargs] = lambda kwargs: (getattr, (kwargs.__origin__, "kwargs"))
     cloudpickle_private.wrap_helper("_decompose_typevar", _type_variable_parts)
     reducers[typing.ForwardRef] = _reduce_forward_reference
+    reducers[GetSetDescriptorType] = _reduce_descriptor
     cloudpickle_private.wrap_helper("_function_getstate", _function_state)
     cloudpickle_private.wrap_helper("_class_getstate", _class_state)
