@@ -196,3 +196,20 @@ def test_a_call_moves_to_another_shard_only_after_an_older_one_that_is_in_flight
         assert not room._moving
     buffer.put("a", "b")
     assert rayraft.get([older, newer]) == ["a", "b"]
+
+
+def test_a_call_that_is_woken_after_its_key_has_moved_stays_behind_an_older_one(buffer, monkeypatch):
+    def refuse(call, reads):
+        raise Elsewhere
+
+    room = client_of(buffer).waiting_room
+    older, newer = buffer.take.remote(), buffer.take.remote()
+    until_waiting(buffer, 2)
+    with replica_execution_context(), room._lock, monkeypatch.context() as patch:
+        room._send(older._call, None)  # as after a wakeup
+        patch.setattr(room, "_send", refuse)
+        patch.setattr(type(room._roster), "on_response", lambda *_: [newer._call.number])
+        room._on_response(object(), object())
+        assert not room._moving
+    buffer.put("a", "b")
+    assert rayraft.get([older, newer]) == ["a", "b"]

@@ -325,6 +325,9 @@ class WaitingRoom:
                 if (error := self._reason_to_stop(call)) is not None:
                     raise error
                 self._send(call, call.reads and LINEARIZABLE)  # another node may not have the leader's state yet
+            except Elsewhere as error:  # all calls must move, and in their order
+                self._end_parked_calls(error)
+                return
             except Exception as error:
                 self._end(call, error)
 
