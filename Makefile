@@ -32,7 +32,7 @@ SMOKE_TESTS = \
 	tests/ray/test_failures.py::test_group_recovers_after_all_nodes_are_killed_at_once \
 	tests/ray/admin/test_backup.py::test_backup_restores_into_a_new_group_with_its_own_cluster_id \
 	tests/ray/sharding/test_sharding.py::test_custom_class_can_be_sharded_and_upgraded \
-	tests/ray/workflows/test_flows.py::test_remote_steps_behave_as_ray_tasks \
+	tests/workflows/on_ray/test_flows.py::test_remote_steps_behave_as_ray_tasks \
 	'tests/releases/test_cluster.py::test_group_stored_by_an_older_release_starts[4e3924d/desk]'
 CLUSTER_TESTS = $(PYTEST) -m cluster $(addprefix --deselect=,$(SMOKE_TESTS)) --durations=20
 TINY_BENCH = $(BIN)/rayraft bench --seconds 0.2 --records 1000 --commands 20 --batch 20 --outstanding 64 \
@@ -136,7 +136,7 @@ lower_bounds = $(shell sed -n '/^$(1) = /,/^$(2) = /p' pyproject.toml \
 # The last extras are installed separately, because DBOS needs a newer PyYAML than rayraft does.
 test-range:
 	$(MAKE) test VENV=.venv-oldest PINS='$(call lower_bounds,dependencies,tls)'
-	.venv-oldest/bin/python -m pytest $(PYTEST_FLAGS) tests/ray/durable/test_on_ray.py::test_a_synchronous_actor
+	.venv-oldest/bin/python -m pytest $(PYTEST_FLAGS) tests/durable_actors/test_on_ray.py::test_a_synchronous_actor
 	$(MAKE) test-extras VENV=.venv-oldest PINS='$(call lower_bounds,peers,notebooks)'
 
 # The tests of the extras' packages that `make test` leaves out.

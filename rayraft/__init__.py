@@ -39,6 +39,8 @@ if TYPE_CHECKING:
     from rayraft.coordination.queues import JobBatch as JobBatch
     from rayraft.coordination.queues import Queue as Queue
     from rayraft.coordination.tasks import Failure as Failure
+    from rayraft.durable_actors.decorator import durable as durable
+    from rayraft.durable_actors.decorator import save as save
     from rayraft.errors import AccessDenied as AccessDenied
     from rayraft.errors import AlreadyApplied as AlreadyApplied
     from rayraft.errors import ArchiveError as ArchiveError
@@ -88,6 +90,7 @@ if TYPE_CHECKING:
     from rayraft.errors import WrongDirectory as WrongDirectory
     from rayraft.errors import WrongGroup as WrongGroup
     from rayraft.errors import WrongVersion as WrongVersion
+    from rayraft.front_actor.actor import as_actor as as_actor
     from rayraft.machine.api.context import after as after
     from rayraft.machine.api.context import cancel as cancel
     from rayraft.machine.api.context import emit as emit
@@ -104,9 +107,6 @@ if TYPE_CHECKING:
     from rayraft.machine.sharding.by_key import by_key as by_key
     from rayraft.ray.admin.cluster import Cluster as Cluster
     from rayraft.ray.admin.cluster import forget as forget
-    from rayraft.ray.durable.decorator import durable as durable
-    from rayraft.ray.durable.decorator import save as save
-    from rayraft.ray.front_actor import as_actor as as_actor
     from rayraft.ray.machines.placement import Placement as Placement
     from rayraft.ray.settings import Settings as Settings
     from rayraft.ray.startup.restore import restore as restore
@@ -137,7 +137,7 @@ if TYPE_CHECKING:
 
 _MODULE_BY_NAME = {
     "Archive": "rayraft.archive.options",
-    "as_actor": "rayraft.ray.front_actor",
+    "as_actor": "rayraft.front_actor.actor",
     "ArchiveStatus": "rayraft.archive.upload.source",
     "ClientConfig": "rayraft.client.config",
     "Batch": "rayraft.client.handle",
@@ -254,8 +254,8 @@ _MODULE_BY_NAME = {
     "Settings": "rayraft.ray.settings",
     "start": "rayraft.ray.startup.start",
     "task_key": "rayraft.ray.task_keys",
-    "durable": "rayraft.ray.durable.decorator",
-    "save": "rayraft.ray.durable.decorator",
+    "durable": "rayraft.durable_actors.decorator",
+    "save": "rayraft.durable_actors.decorator",
     "BackupHeader": "rayraft.storage.backup",
     "__version__": "rayraft.versions",
 }

@@ -52,7 +52,7 @@ def test_the_client_api_and_reply_types_import_neither_ray_nor_rocksdb() -> None
 def test_the_gateway_client_does_not_load_the_build_configuration() -> None:
     run("""
         before = {*sys.modules}
-        import rayraft.connecting.remote
+        import rayraft.gateway.handles
         assert not [name for name in sys.modules.keys() - before if name.startswith("_sysconfigdata")]
     """)
 
@@ -73,7 +73,7 @@ def test_rayraft_loads_eagerly_if_ray_is_already_imported() -> None:
     run("""
         import ray, rayraft
         assert {*rayraft.__all__} <= vars(rayraft).keys()
-        actors = {"rayraft.ray.workflows.workers", "rayraft.ray.control.supervisor", "rayraft.ray.node"}
+        actors = {"rayraft.workflows.on_ray.workers", "rayraft.ray.control.supervisor", "rayraft.ray.node"}
         assert actors <= sys.modules.keys()
         """)
 

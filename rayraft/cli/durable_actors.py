@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from rayraft.cli.common import echo, format_time, print_table
 from rayraft.client.handle import Handle
+from rayraft.durable_actors.states import delete_state, list_states
 from rayraft.errors import BadConfiguration, RayraftError
-from rayraft.ray.durable.states import delete_state, list_states
 from rayraft.util.console import format_size
 from rayraft.util.text import printable
 

@@ -58,8 +58,8 @@ def gateway(
         raise typer.BadParameter("--key requires --cert")
     config = None if stop else _configure(host, port, token_file, cert, key, groups)
 
+    from rayraft.gateway.actor import RayDirectory, raylet_address, start_detached, stop_detached, wait_while_ray_runs
     from rayraft.gateway.server import Gateway
-    from rayraft.ray.gateway import RayDirectory, raylet_address, start_detached, stop_detached, wait_while_ray_runs
     from rayraft.ray.private import is_ray_client
     from rayraft.ray.session import ray_session
 

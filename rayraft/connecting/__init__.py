@@ -77,7 +77,7 @@ def connect(
     timeout = to_seconds(timeout)
     cls = None if machine is None else unwrap_user_class(machine)
     if is_url(name):
-        from rayraft.connecting.remote import connect_to_url
+        from rayraft.gateway.handles import connect_to_url
         from rayraft.gateway.tokens import Credentials
 
         check_timeout(timeout)

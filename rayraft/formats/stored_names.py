@@ -48,6 +48,7 @@ MOVED = {
     "client.shared": "client.process.shared_clients",
     "client.uptime": "util.uptime",
     "client.watch": "client.watches.watch",
+    "connecting.remote": "gateway.handles",
     "console": "util.console",
     "coordination.cron": "workflows.cron",
     "coordination.flow": "workflows.flow",
@@ -158,8 +159,12 @@ MOVED = {
     "ray.cluster": "ray.admin.cluster",
     "ray.draining": "ray.machines.draining",
     "ray.ends": "ray.machines.process_exits",
-    "ray.flows": "ray.workflows.workers",
+    "ray.flows": "workflows.on_ray.workers",
     "ray.founding": "ray.startup.initial_class",
+    "ray.front_actor": "front_actor.actor",
+    "ray.front_outages": "front_actor.outages",
+    "ray.front_retries": "front_actor.retries",
+    "ray.gateway": "gateway.actor",
     "ray.ground": "ray.machines.storage_checks",
     "ray.group_status": "ray.admin.group_status",
     "ray.leases": "ray.process.directory_lease",
@@ -258,6 +263,12 @@ MOVED = {
     "storage.tail": "storage.log.torn_tail",
 }
 
+# Packages that have moved with all their modules. A row of another table takes precedence.
+MOVED_PACKAGES = {
+    "ray.durable": "durable_actors",
+    "ray.workflows": "workflows.on_ray",
+}
+
 # Modules whose contents have joined another module. What that module defines is hashed under its own name, except for
 # the rows of `MOVED_MEMBERS`.
 MERGED = {
@@ -313,8 +324,8 @@ MOVED_MEMBERS = {
     "machine.moment:after_end": "machine.api.context:on_process_exit",
     "machine.travelling:make_cached": "machine.pickling.by_value:make_cached",
     "ray.connecting:connect": "connecting:connect",
-    "ray.durable.values:load_reference": "ray.durable.references:load_reference",
-    "ray.durable.values:the_actor": "ray.durable.reducers:the_actor",
+    "ray.durable.values:load_reference": "durable_actors.references:load_reference",
+    "ray.durable.values:the_actor": "durable_actors.reducers:the_actor",
     "ray.ground:Holder": "ray.machines.storage_checks:DirectoryUser",
     "ray.hosting.handle:HostedNode": "ray.process.hosting.handle:HostedNode",
     "ray.hosting.host:Host": "ray.process.hosting.host:Host",
@@ -336,11 +347,22 @@ _CURRENT_MODULES = {f"rayraft.{stored}": f"rayraft.{current}" for stored, curren
 _STORED_MODULES = {f"rayraft.{current}": f"rayraft.{stored}" for stored, current in MOVED.items()}
 _CURRENT_MEMBERS = {_member(stored): _member(current) for stored, current in MOVED_MEMBERS.items()}
 _STORED_MEMBERS = {current: stored for stored, current in _CURRENT_MEMBERS.items()}
-_REMOVED_PACKAGES = {f"rayraft.{stored}" for stored in REMOVED_PACKAGES}
+_CURRENT_PACKAGES = {f"rayraft.{stored}": f"rayraft.{current}" for stored, current in MOVED_PACKAGES.items()}
+_STORED_PACKAGES = {current: stored for stored, current in _CURRENT_PACKAGES.items()}
+_REMOVED_PACKAGES = {f"rayraft.{stored}" for stored in (*REMOVED_PACKAGES, *MOVED_PACKAGES)}
+
+
+def _renamed(module: str, modules: dict[str, str], packages: dict[str, str]) -> str:
+    if module in modules:
+        return modules[module]
+    package, _, name = str(module).rpartition(".")  # a function that `exec` made may have None
+    if package in packages:
+        return f"{packages[package]}.{name}"
+    return module
 
 
 def is_stored_module(name: str) -> bool:
-    return name in _CURRENT_MODULES
+    return _renamed(name, _CURRENT_MODULES, _CURRENT_PACKAGES) != name
 
 
 def is_removed_package(name: str) -> bool:
@@ -349,12 +371,12 @@ def is_removed_package(name: str) -> bool:
 
 def current_name(module: str, name: str) -> tuple[str, str]:
     """Return the module and name of what stored data calls ``name`` of ``module``."""
-    return _CURRENT_MEMBERS.get((module, name)) or (_CURRENT_MODULES.get(module, module), name)
+    return _CURRENT_MEMBERS.get((module, name)) or (_renamed(module, _CURRENT_MODULES, _CURRENT_PACKAGES), name)
 
 
 def stored_name(module: str, name: str) -> tuple[str, str]:
     """Return the module and name that a class or function was first released with. Other packages' names stay."""
-    return _STORED_MEMBERS.get((module, name)) or (_STORED_MODULES.get(module, module), name)
+    return _STORED_MEMBERS.get((module, name)) or (_renamed(module, _STORED_MODULES, _STORED_PACKAGES), name)
 
 
 def hashed_name(named: Any) -> str:
@@ -382,6 +404,6 @@ def members_stored_in(package: str) -> dict[str, str]:
 
 def pickled_under_stored_name[Named](named: Named) -> Named:
     """Keep pickling a class or function under its stored module, because readers match that name as text."""
-    named.__module__ = _STORED_MODULES[named.__module__]
+    named.__module__ = _renamed(named.__module__, _STORED_MODULES, _STORED_PACKAGES)
     import_module(named.__module__)  # cloudpickle pickles by value whatever belongs to no imported module
     return named

@@ -26,11 +26,11 @@ IMPORT_TIME = time.time()  # when this process first imported rayraft
 
 _MODULES_THAT_IMPORT_RAY = (
     "rayraft.ray.admin.cluster",
-    "rayraft.ray.front_actor",
+    "rayraft.front_actor.actor",
     "rayraft.ray.startup.restore",
     "rayraft.ray.startup.start",
     "rayraft.ray.task_keys",
-    "rayraft.ray.durable.decorator",
+    "rayraft.durable_actors.decorator",
 )
 _is_fully_loaded = False
 _ray_import_lock = PerProcess(new_rlock)
@@ -90,7 +90,7 @@ def load_everything() -> None:
     global _is_fully_loaded
     with import_module("rayraft.ray.process.priority").raylet_priority():
         _bind_public_names(with_ray=True)
-        import_module("rayraft.ray.workflows.workers")  # installs the workflow backend
+        import_module("rayraft.workflows.on_ray.workers")  # installs the workflow backend
         for reader in ("enum_names", "older_classes", "older_functions"):  # a command may meet older data
             import_module(f"rayraft.formats.{reader}")
     _is_fully_loaded = True
@@ -106,5 +106,5 @@ def load_available() -> None:
 def _bind_public_names(*, with_ray: bool) -> None:
     scope = vars(sys.modules["rayraft"])
     for name, module in scope["_MODULE_BY_NAME"].items():
-        if name not in scope and (with_ray or not module.startswith("rayraft.ray.")):
+        if name not in scope and (with_ray or not module.startswith(("rayraft.ray.", *_MODULES_THAT_IMPORT_RAY))):
             scope[name] = getattr(import_module(module), name)

@@ -13,7 +13,7 @@ from rayraft.errors import StaleFence
 from rayraft.ray.spec import NodeState
 from rayraft.testing import Sandbox
 from tests.cli.support import FakeCluster, invoke, ledger, no_ray, replica, report
-from tests.ray.durable.support import FakeRay
+from tests.durable_actors.support import FakeRay
 
 __all__ = ["ledger", "no_ray"]  # fixtures
 

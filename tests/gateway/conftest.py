@@ -4,8 +4,7 @@ from pathlib import Path
 import pytest
 
 from rayraft.client.process.shared_clients import shared_clients
-from rayraft.connecting import remote
-from rayraft.gateway import connection, keepalive
+from rayraft.gateway import connection, handles, keepalive
 from rayraft.testing import Sandbox
 from tests.gateway.support import Served
 
@@ -19,7 +18,7 @@ def new_client_process(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     for key in [key for key in shared_clients() if key.gateway]:
         if client := shared_clients().pop(key).client:
             client.close()
-    for registry in (remote._known_credentials, keepalive.keepalives()._groups):
+    for registry in (handles._known_credentials, keepalive.keepalives()._groups):
         registry.clear()
     for key in [*connection._connections()]:
         if (left_open := connection._connections().pop(key, None)) is not None:

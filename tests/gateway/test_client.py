@@ -15,8 +15,7 @@ import pytest
 
 import rayraft
 from rayraft.client.handle import is_same_group
-from rayraft.connecting import remote
-from rayraft.gateway import connection, protocol
+from rayraft.gateway import connection, handles, protocol
 from rayraft.testing import Sandbox
 from tests.gateway.support import TOKEN, WAIT_TIMEOUT, SandboxDirectory, Served
 from tests.soak import Seeds
@@ -212,8 +211,8 @@ def test_pickled_gateway_handle_does_not_contain_the_auth_token(
     assert TOKEN not in repr([kv, kv.cluster, kv._group, credentials])
     assert pickle.loads(data).increment("n") == 1
 
-    remote._known_credentials.clear()
-    monkeypatch.setattr(remote, "_local_cluster", lambda: None)
+    handles._known_credentials.clear()
+    monkeypatch.setattr(handles, "_local_cluster", lambda: None)
     with pytest.raises(rayraft.BadConfiguration, match="Set RAYRAFT_TOKEN"):
         pickle.loads(data).increment("n")
     assert run_client(served, f"import pickle; print(pickle.loads({data!r}).increment('n'))") == "2\n"
@@ -256,7 +255,7 @@ def test_group_outside_the_allowlist_is_reported_as_missing(served: Served) -> N
 def test_connect_times_out_while_the_ray_head_hangs(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     kv, head_is_back = served.connect(), threading.Event()
     kv.put("a", 1)
-    monkeypatch.setattr(remote, "MIN_REPLY_TIMEOUT_SECONDS", 0.0)
+    monkeypatch.setattr(handles, "MIN_REPLY_TIMEOUT_SECONDS", 0.0)
     monkeypatch.setattr(served.directory, "describe", lambda _: head_is_back.wait(WAIT_TIMEOUT))
     with pytest.raises(rayraft.GatewayError, match=r"did not reply within 0\.2 s"):
         served.connect(timeout=0.2)

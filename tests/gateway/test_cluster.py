@@ -16,11 +16,11 @@ import pytest
 import ray
 
 import rayraft
-from rayraft.connecting import remote
+from rayraft.gateway import handles
+from rayraft.gateway.actor import _actor_name
 from rayraft.gateway.tokens import read_tokens
 from rayraft.lab.ports import reserve_port
 from rayraft.ray.discovery.names import NAMESPACE
-from rayraft.ray.gateway import _actor_name
 from tests.cli.support import invoke
 from tests.windows import support as windows
 
@@ -138,7 +138,7 @@ def test_a_workflow_uses_gateway_handles_without_a_token(start_group: Any, gatew
 
     def parent(coord: Any, kv: Any) -> tuple[int, int, bool]:
         counted = rayraft.Flow(coord, "child", child, kv).start().result()
-        return counted, rayraft.receive(), rayraft.step(lambda: bool(remote._known_credentials))()
+        return counted, rayraft.receive(), rayraft.step(lambda: bool(handles._known_credentials))()
 
     with gateway.connect("gateway-flows") as coord, gateway.connect("gateway-kv") as kv:
         run = rayraft.Flow(coord, "parent", parent, coord, kv).start()

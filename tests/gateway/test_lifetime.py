@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from rayraft.errors import RayraftError
-from rayraft.ray.gateway import raylet_address, wait_while_ray_runs
+from rayraft.gateway.actor import raylet_address, wait_while_ray_runs
 
 
 class ClosedAfter(threading.Event):

@@ -11,7 +11,7 @@ import pytest
 
 import rayraft
 from rayraft.testing import Sandbox
-from tests.ray.durable.support import FakeRay
+from tests.durable_actors.support import FakeRay
 
 FILE = "durable.msgpack.xz"
 # Enough different blocks for an index of two levels, and a pickle of several blocks. Format 1 has no sample of them.

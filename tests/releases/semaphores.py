@@ -11,7 +11,7 @@ import pytest
 
 import rayraft
 from rayraft.testing import Sandbox
-from tests.ray.durable.support import FakeRay
+from tests.durable_actors.support import FakeRay
 
 FILE = "semaphores.msgpack.xz"
 

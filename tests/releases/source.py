@@ -132,8 +132,8 @@ def run_cell(text: str, name: str = CELL) -> dict[str, Any]:
 
 def durable_state(values: dict[str, Any]) -> bytes:
     """Return the pickle of an actor's state. Only writing it needs Ray."""
-    from rayraft.ray.durable.methods import keeper_of
-    from tests.ray.durable.support import FakeRay
+    from rayraft.durable_actors.methods import keeper_of
+    from tests.durable_actors.support import FakeRay
 
     @rayraft.durable("values", store="actors", key="keeper")
     class Keeper:

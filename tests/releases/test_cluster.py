@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 
 import rayraft
 from rayraft.cli import app
-from rayraft.ray.workflows.workers import resume_workers
+from rayraft.workflows.on_ray.workers import resume_workers
 from tests.releases.calls import HERE, keys_of, shown
 from tests.releases.support import Sample, samples, settings_for, users_code
 

@@ -7,10 +7,10 @@ import msgspec
 import pytest
 
 import rayraft
-from rayraft.ray.durable import layout
-from rayraft.ray.durable.states import list_states
+from rayraft.durable_actors import layout
+from rayraft.durable_actors.states import list_states
 from rayraft.testing import Sandbox
-from tests.ray.durable.support import FakeRay
+from tests.durable_actors.support import FakeRay
 from tests.releases.durable import FILE, LARGE, Scheduler
 
 SAMPLES = sorted(Path(__file__).parent.glob(f"*/{FILE}"))

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from rayraft.testing import Sandbox
-from tests.ray.durable.support import FakeRay
+from tests.durable_actors.support import FakeRay
 from tests.releases.semaphores import FILE, Crawler
 from tests.releases.test_durable import keys_in
 

@@ -22,10 +22,10 @@ import rayraft.testing
 from rayraft.cli import app
 from rayraft.client.results import Packet
 from rayraft.client.transactions import TransactionView
-from rayraft.connecting.remote import RemoteCluster
 from rayraft.coordination.held import OwnershipLostEvent
 from rayraft.errors import BadCall, BadConfiguration
 from rayraft.formats.api_names import CURRENT_ARGUMENT_NAMES
+from rayraft.gateway.handles import RemoteCluster
 from rayraft.ray.sharding.cluster import ShardedCluster
 from rayraft.sharding.handle import AllShardsResult, MergedResult, ShardedHandle
 from rayraft.testing.group import LocalCluster

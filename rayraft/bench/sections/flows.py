@@ -25,8 +25,8 @@ from rayraft.client.handle import Handle
 from rayraft.client.process.identity import this_process
 from rayraft.lab.stats import clock
 from rayraft.ray.discovery.names import NAMESPACE
-from rayraft.ray.workflows.actors import live_workers
 from rayraft.workflows.flow import Flow
+from rayraft.workflows.on_ray.actors import live_workers
 from rayraft.workflows.steps import step
 from rayraft.workflows.waits import sleep
 

@@ -14,6 +14,7 @@ from rayraft.archive.options import Archive
 from rayraft.archive.verification import verify_archive
 from rayraft.connecting import connect
 from rayraft.errors import DamagedArchive, MembershipRefused, RayraftError, StateDiverged, WrongArchive
+from rayraft.gateway.actor import start_detached
 from rayraft.gateway.certificates import ServerCertificate
 from rayraft.gateway.server import GatewayConfig
 from rayraft.gateway.tokens import TokenSet, parse_tokens
@@ -24,7 +25,6 @@ from rayraft.lab.chaos.store import STORE_CLASS_VERSIONS
 from rayraft.lab.chaos.testbed.machines import HEAD, selector, wait_for
 from rayraft.ray.admin.cluster import Cluster, find_cluster
 from rayraft.ray.discovery.names import list_groups, shard_number_of, shard_numbers_in
-from rayraft.ray.gateway import start_detached
 from rayraft.ray.machines.placement import PlacementLike
 from rayraft.ray.settings import Settings
 from rayraft.ray.sharding.cluster import ShardedCluster, groups_of

@@ -42,8 +42,8 @@ from rayraft.ray.machines.autoscaler import SharedMachineRequest
 from rayraft.ray.machines.draining import draining_ray_nodes
 from rayraft.ray.machines.scheduling import is_misplaced, staying_actors, supervisor_options
 from rayraft.ray.sharding.balancer import Balancer
-from rayraft.ray.workflows.workers import WorkflowActorReconciler
 from rayraft.sharding.layout import ShardLayout
+from rayraft.workflows.on_ray.workers import WorkflowActorReconciler
 
 POLL_SECONDS = 2.0  # between passes
 # While the hosts report full health: the check interval, and the longest time without a full pass.

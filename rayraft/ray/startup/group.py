@@ -31,7 +31,7 @@ from rayraft.ray.startup.launch import Launch, finish_launch, launch
 from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.startup.stored_arguments import check_stored_arguments
 from rayraft.ray.startup.stored_code import check_running_code, reconcile_code, upgrade_restored_class
-from rayraft.ray.workflows.workers import resume_workers
+from rayraft.workflows.on_ray.workers import resume_workers
 
 log = logging.getLogger("rayraft")
 MIN_POST_START_SECONDS = 10.0  # for the work after a group is up, since a stuck group may have used the whole timeout

@@ -18,6 +18,7 @@ import cloudpickle
 import pytest
 
 import rayraft
+from rayraft.durable_actors.script_classes import ScriptClasses, ScriptUnpickler, load_script_class
 from rayraft.errors import ClassNotLoadable, Unreadable
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.code.argument_classes import ArgumentClasses, PickleOrigin
@@ -31,7 +32,6 @@ from rayraft.machine.pickling.fidelity.fallback import load_with_fallback
 from rayraft.machine.pickling.portable import THIS_PYTHON
 from rayraft.machine.pickling.unpickling import ResultUnpickler, ShippedClasses, loads, loads_call, loads_result
 from rayraft.machine.sealed import Sealed, same
-from rayraft.ray.durable.script_classes import ScriptClasses, ScriptUnpickler, load_script_class
 from rayraft.workflows.values.classes import Classes
 from tests.machine.support import ask, restored, saved
 

@@ -16,11 +16,11 @@ from typer.testing import CliRunner
 import rayraft
 from rayraft.cli import app
 from rayraft.errors import BadCall, BadConfiguration
+from rayraft.gateway.actor import RayDirectory
 from rayraft.gateway.server import Gateway, GatewayConfig
 from rayraft.gateway.tokens import TokenSet
 from rayraft.ray.admin.cluster import find_cluster
 from rayraft.ray.discovery.names import actor_names, list_groups
-from rayraft.ray.gateway import RayDirectory
 from tests.ray.sharding.support import DATA, MOVED, connect_alone, options, writing
 from tests.support import HANG_TIMEOUT
 

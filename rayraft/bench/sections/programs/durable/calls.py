@@ -6,8 +6,8 @@ import ray
 
 from rayraft.bench.harness.table import Figures, latency_figures
 from rayraft.bench.load.loops import CallStats
+from rayraft.durable_actors.decorator import durable
 from rayraft.lab.stats import clock
-from rayraft.ray.durable.decorator import durable
 
 PLAIN_ACTOR = "plain actor"
 

@@ -16,8 +16,8 @@ from rayraft.bench.report.metrics import rate_metric
 from rayraft.bench.report.results import Results
 from rayraft.bench.sections.programs.classes import AsyncBoard, Board
 from rayraft.bench.sections.programs.durable.calls import PLAIN_ACTOR, durable_subclass, median_figure, time_calls
+from rayraft.front_actor.actor import as_actor
 from rayraft.lab.stats import clock
-from rayraft.ray.front_actor import as_actor
 
 AS_ACTOR: Final = "as_actor"
 WRITE_SIZES: Final = (10, 1_000)  # records in the state
