@@ -1,24 +1,19 @@
 """A dead man's switch: connections that close the instant this process is killed.
 
 The kernel closes a process's files when its last thread exits, and that thread first frees all memory, which takes 10
-ms or more. A thread with a private descriptor table closes its files as soon as it exits.
+ms or more. A thread with a private descriptor table closes its files as soon as it exits. On a system without
+such tables, the connections close with the rest of the process.
 """
 
 import contextlib
-import ctypes
 import itertools
 import os
 import socket
-import sys
 import threading
 from collections import defaultdict
 
 from rayraft.links.tls import AnySocket
-
-# The system call number, its flag, and the highest file descriptor.
-_CLOSE_RANGE = 436
-_UNSHARE = 2
-_MAX_DESCRIPTOR = 0xFFFFFFFF
+from rayraft.util.linux import unshare_descriptors
 
 
 class DeadManSwitch:
@@ -38,7 +33,7 @@ class DeadManSwitch:
             socket.send_fds(self._sender, [node.to_bytes(8, "little")], [sock.fileno()])
 
     def _run(self) -> None:
-        _unshare_files(self._receiver.fileno())
+        unshare_descriptors(self._receiver.fileno())
         connections = defaultdict[bytes, list[int]](list)
         while True:
             node, files, _, _ = socket.recv_fds(self._receiver, 8, 1)
@@ -53,14 +48,3 @@ class DeadManSwitch:
     def close(self) -> None:
         """Close all connections."""
         self._sender.close()
-
-
-def _unshare_files(keep: int) -> None:
-    """Give this thread a private descriptor table containing only the standard streams and ``keep``.
-
-    If the system does not support this, the table stays shared and the connections close with the rest of the process.
-    """
-    if sys.platform == "linux":
-        call = ctypes.CDLL(None).syscall
-        if not call(_CLOSE_RANGE, 3, ctypes.c_uint(keep - 1), _UNSHARE):
-            call(_CLOSE_RANGE, keep + 1, ctypes.c_uint(_MAX_DESCRIPTOR), 0)

@@ -1,7 +1,6 @@
 """Connect to Ray from inside an application, and restore the process-wide state that Ray changes."""
 
 import contextlib
-import ctypes
 import faulthandler
 import logging
 import os
@@ -12,9 +11,9 @@ from typing import Any
 
 import ray
 
+from rayraft.util.linux import save_signal_handler
 from rayraft.util.locks import new_rlock
 
-_SIGACTION_BYTES = 512  # larger than the struct on any platform; it is treated as opaque
 connect_lock = new_rlock()  # a server's request threads may all connect at once
 
 
@@ -49,13 +48,11 @@ def _preserve_sigterm() -> Iterator[None]:
     Ray replaces the handler twice, in Python and in C++. Only ``sigaction`` can undo the latter from any thread.
     """
     handler, is_main = signal.getsignal(signal.SIGTERM), threading.current_thread() is threading.main_thread()
-    libc, action = ctypes.CDLL(None), ctypes.create_string_buffer(_SIGACTION_BYTES)
-    is_saved = libc.sigaction(signal.SIGTERM, None, action) == 0
+    restore_native_handler = save_signal_handler(signal.SIGTERM)
     try:
         yield
     finally:
         if handler is not signal.SIG_DFL:
             if is_main and handler is not None:
                 signal.signal(signal.SIGTERM, handler)
-            if is_saved:
-                libc.sigaction(signal.SIGTERM, action, None)
+            restore_native_handler()

@@ -3,28 +3,19 @@
 Page faults make a copy into new memory several times as slow as the copy itself. Huge pages avoid most of them.
 """
 
-import ctypes
 import io
-import mmap
 from collections import deque
 from collections.abc import Iterable, Sequence
-from functools import cache
-from typing import Any
+
+from rayraft.util.linux import advise_huge_pages
 
 LARGE_BYTES = 4 << 20  # the smallest size that always spans a huge page, and the most that one native call copies
 
 
-@cache
-def _madvise() -> Any:
-    return ctypes.PyDLL(None).madvise  # too brief to be worth releasing the GIL
-
-
 def prefer_huge_pages(view: memoryview) -> None:
     """Ask for huge pages for a large buffer that is about to be filled, if the system has them."""
-    if len(view) >= LARGE_BYTES and hasattr(mmap, "MADV_HUGEPAGE"):
-        address = ctypes.addressof(ctypes.c_char.from_buffer(view))
-        slack = address % mmap.PAGESIZE
-        _madvise()(ctypes.c_void_p(address - slack), ctypes.c_size_t(len(view) + slack), mmap.MADV_HUGEPAGE)
+    if len(view) >= LARGE_BYTES:
+        advise_huge_pages(view)
 
 
 def allocate(size: int) -> io.BytesIO:

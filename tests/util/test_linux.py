@@ -5,6 +5,7 @@ import os
 import signal
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -41,3 +42,9 @@ def test_reply_is_spooled_in_memory_if_the_system_offers_it(is_offered: bool, mo
     assert os.readlink(f"/proc/self/fd/{reply._fd}").startswith("/memfd:rayraft-reply") == is_offered
     assert not os.get_inheritable(reply._fd)
     reply.close()
+
+
+def test_only_scripts_call_the_c_library_themselves() -> None:
+    package = Path(linux.__file__).parents[1]
+    callers = {str(file.relative_to(package)) for file in package.rglob("*.py") if "DLL(" in file.read_text()}
+    assert callers == {"util/linux.py", "cli/job_guard.py", "bench/sync_delay.py"}

@@ -12,6 +12,7 @@ from enum import IntEnum, auto
 from functools import cache
 from typing import Any, NoReturn
 
+from rayraft.util.linux import enable_uwsgi_option, set_signal_handler
 from rayraft.util.per_process import PerProcess, current_process
 
 log = logging.getLogger("rayraft")
@@ -137,24 +138,20 @@ def adapt_to_uwsgi() -> None:
     """
     if (worker_id := getattr(sys.modules.get("uwsgi"), "worker_id", None)) is None:
         return
-    import ctypes
-
-    program = ctypes.PyDLL(None)
     if worker_id() == 0:
-        _enable_fork_hooks(program)
+        _enable_fork_hooks()
     else:
-        # A graceful stop would make an exiting worker exit again, which aborts its drain. Any thread may end the
-        # worker, but `signal.signal` works only in the main one.
-        atexit.register(program.signal, signal.SIGHUP, ctypes.c_void_p(signal.SIG_IGN))
+        # A graceful stop would make an exiting worker exit again, which aborts its drain. Any thread may end it.
+        atexit.register(set_signal_handler, signal.SIGHUP, signal.SIG_IGN)
 
 
-def _enable_fork_hooks(program: Any) -> None:
+def _enable_fork_hooks() -> None:
     """Make uWSGI reset the GIL in each worker, which hangs if a client thread held or awaited the GIL at the fork."""
     uwsgi = sys.modules["uwsgi"]
     option = "py-call-uwsgi-fork-hooks" if uwsgi.has_threads else "py-call-osafterfork"
     if option in uwsgi.opt:
         return
-    if not (hasattr(program, "uwsgi_manage_opt") and program.uwsgi_manage_opt(option.encode(), None)):
+    if not enable_uwsgi_option(option):
         log.warning(
             "uWSGI workers can hang if they are forked after rayraft.connect. Start uWSGI with --lazy-apps or --%s",
             option,

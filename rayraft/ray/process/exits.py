@@ -5,7 +5,6 @@ that comes after the command has returned is blamed on nothing, so every replay 
 therefore refused, or made immediate.
 """
 
-import ctypes
 import functools
 import signal
 import sys
@@ -19,14 +18,14 @@ from rayraft.errors import BadCall
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.wire.requests import EXIT_RULES
 from rayraft.ray.private import actor_exit_error, actor_id
+from rayraft.util.linux import set_signal_handler
 
 Function = Callable[..., Any]
 
 
 def guard_process_exits(own_actor: str | None) -> None:
     """Call this once, before the node loads its class. ``own_actor`` is its actor's ID, or None for a hosted node."""
-    # Ray's handler exits later, on the main thread. `signal.signal` would work only on that thread.
-    ctypes.CDLL(None).signal(signal.SIGTERM, ctypes.c_void_p(signal.SIG_DFL))
+    set_signal_handler(signal.SIGTERM, signal.SIG_DFL)  # Ray's handler exits later, on the main thread
     replace_in_modules(refusing_functions(own_actor))
 
 

@@ -5,23 +5,19 @@ niceness of 15, below its own processes. At that niceness, a node would wait for
 """
 
 import contextlib
-import ctypes
 import os
-import platform
-import struct
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from rayraft.util import linux
 from rayraft.util.procfs import read_stat
 
 NICENESS: Final = -5  # a slightly higher priority than Ray's own processes
-M_ARENA_MAX = -8
 MAX_MALLOC_ARENAS = 4
 WORKER_OOM_SCORE: Final = 1000
 CPU_TIME_SLICE_NS: Final = 100_000  # the minimum that Linux allows
-_SCHED_SETATTR: Final = {"x86_64": 314, "aarch64": 274}  # syscall numbers; most C libraries have no wrapper
 
 
 def limit_malloc_arenas() -> None:
@@ -29,9 +25,7 @@ def limit_malloc_arenas() -> None:
 
     Peers detect a killed process only after the kernel has reclaimed all its memory.
     """
-    if sys.platform == "linux":
-        with contextlib.suppress(OSError, AttributeError):  # not glibc
-            ctypes.CDLL(None).mallopt(M_ARENA_MAX, MAX_MALLOC_ARENAS)
+    linux.limit_malloc_arenas(MAX_MALLOC_ARENAS)
 
 
 def lower_oom_score() -> None:
@@ -55,10 +49,7 @@ def request_short_time_slices() -> None:
 
     The thread's CPU share is unchanged, so this needs no privileges. Linux before 6.12 ignores the request.
     """
-    number = _SCHED_SETATTR.get(platform.machine())
-    if sys.platform == "linux" and number is not None and os.sched_getscheduler(0) == os.SCHED_OTHER:
-        attributes = struct.pack("IIQiIQQQ", 48, os.SCHED_OTHER, 0, os.nice(0), 0, CPU_TIME_SLICE_NS, 0, 0)
-        ctypes.CDLL(None).syscall(number, 0, attributes, 0)
+    linux.set_time_slice(CPU_TIME_SLICE_NS)
 
 
 def set_niceness(niceness: int) -> bool:

@@ -12,7 +12,6 @@
 """
 
 import contextlib
-import ctypes
 import fcntl
 import gc
 import itertools
@@ -45,8 +44,6 @@ MAX_RESULT_BYTES: Final = 4095  # bytes; together with `_RESULT_PREFIX`, this fi
 _RESULT_PREFIX: Final = b"+"  # prefixes a result; any other byte prefixes a failure reason
 _FAILURE_PREFIX: Final = b"-"
 _OUT_OF_MEMORY_PREFIX: Final = b"m"
-_SET_PARENT_DEATH_SIGNAL = 1  # Linux: PR_SET_PDEATHSIG
-_prctl = getattr(ctypes.CDLL(None), "prctl", None)  # resolved early, since a child must not wait for the loader lock
 
 
 class ParentExited(Exception):
@@ -229,9 +226,7 @@ def _stop_using_openmp_pools() -> None:
 
 
 def _exit_with_parent(node: int) -> None:
-    if _prctl is not None:
-        _prctl(_SET_PARENT_DEATH_SIGNAL, signal.SIGKILL)
-    else:
+    if not linux.die_with_parent():
         threading.Thread(target=_exit_when_orphaned, args=(node,), name="rayraft-orphan", daemon=True).start()
     _raise_if_parent_exited(node)  # the parent may have exited before that took effect
 

@@ -5,7 +5,6 @@ until `collect_all`, which `rayraft.ray.process.garbage` schedules.
 """
 
 import contextlib
-import ctypes
 import gc
 import os
 import sys
@@ -14,14 +13,13 @@ from types import FrameType
 from typing import NamedTuple
 
 from rayraft.replica.memory.headroom import headroom, heap_bytes
+from rayraft.util.linux import trim_heap
 
 GC_THRESHOLD = 10_000  # allocations; exceeds those of in-flight calls, which reference counting frees
 MIN_GROWTH_BYTES = 16 << 20
 MIN_GARBAGE_FRACTION = 0.1  # of the heap; less is not worth a pause
 TRIM_DELAY_SECONDS = 2.0
 IS_INCREMENTAL = not gc.get_threshold()[2]  # early Python 3.14, whose increments may skip young garbage
-
-_malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", lambda _: 0)  # only in glibc
 
 
 class HeapSize(NamedTuple):
@@ -76,7 +74,7 @@ def collect_all() -> None:
     if is_freezing():
         gc.unfreeze()
     gc.collect()
-    _malloc_trim(0)
+    trim_heap()
 
 
 class DelayedTrim:
@@ -91,7 +89,7 @@ class DelayedTrim:
             return
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = threading.Timer(TRIM_DELAY_SECONDS, _malloc_trim, (0,))
+        self._timer = threading.Timer(TRIM_DELAY_SECONDS, trim_heap)
         self._timer.name, self._timer.daemon = "rayraft-trim", True
         with contextlib.suppress(RuntimeError):  # without a thread, the memory stays available to this process
             self._timer.start()
@@ -99,12 +97,12 @@ class DelayedTrim:
 
 def trial_collection() -> bytes:
     """In a forked child, return the seconds that a full collection takes, or nothing if it frees too little."""
-    _malloc_trim(0)
+    trim_heap()
     before, began = HeapSize.measure(), os.times().user  # system time goes to copy-on-write faults
     gc.callbacks.clear()
     gc.unfreeze()
     _collect_without_finalizers()
-    _malloc_trim(0)
+    trim_heap()
     sizes = zip(before, HeapSize.measure(), strict=True)
     is_worthwhile = any(old - new > MIN_GARBAGE_FRACTION * old for old, new in sizes)
     return str(os.times().user - began).encode() if is_worthwhile else b""

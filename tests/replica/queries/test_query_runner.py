@@ -135,7 +135,7 @@ def test_node_returns_the_memory_of_a_refused_reply(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(large_results, "MAX_REPLY_BYTES", 10_000)
     monkeypatch.setattr("rayraft.replica.memory.heap.is_freezing", lambda: True)
     monkeypatch.setattr("rayraft.replica.memory.heap.TRIM_DELAY_SECONDS", 0)
-    monkeypatch.setattr("rayraft.replica.memory.heap._malloc_trim", trims.append)
+    monkeypatch.setattr("rayraft.util.linux._malloc_trim", trims.append)
     with forking(rayraft.KeyValue) as (_, kv):
         kv.put_many(ITEMS)
         with pytest.raises(rayraft.QueryAborted, match="larger than the limit"):

@@ -1,9 +1,6 @@
 """The process of a hosted node. It runs without Ray and reaches Ray through its host."""
 
-import ctypes
 import os
-import signal
-import sys
 import threading
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -26,8 +23,8 @@ from rayraft.ray.process.service import NodeService, concurrency_groups
 from rayraft.ray.spec import NodeSpec, Vitals
 from rayraft.replica.memory.headroom import MemoryUsage
 from rayraft.replica.memory.heap import start_freezing
+from rayraft.util.linux import die_with_parent
 
-_SET_PARENT_DEATH_SIGNAL = 1
 HEALTH_REPORT_INTERVAL_SECONDS = 10.0  # unchanged vitals are resent at this interval
 ADMIN_THREADS = 8  # threads for admin calls
 
@@ -106,8 +103,7 @@ class HostedRuntime:
 
 def be_node(pipe: Connection, spec: NodeSpec, address: str) -> None:
     """Run the node for ``spec`` until the host kills this process or exits. Ray restarts an exited host."""
-    if sys.platform == "linux":
-        ctypes.CDLL(None).prctl(_SET_PARENT_DEATH_SIGNAL, signal.SIGKILL)
+    die_with_parent()
     guard_process_exits(own_actor=None)
     start_freezing()
     node: Future[NodeService] = Future()
