@@ -46,19 +46,22 @@ class RetryingBucket:
         return self.retry(lambda: self._bucket.read(name, length))
 
     def list(self, directory: str) -> Iterator[StoredObject]:
-        remaining: Iterator[StoredObject] | None = None
-        last = ""
+        """Yield the objects in order. A listing that fails is started again, and skips what was already yielded."""
+        listing: Iterator[StoredObject] | None = None
+        last_name = ""
 
-        def advance() -> StoredObject | None:
-            nonlocal remaining
-            objects, remaining = remaining, None  # a listing that fails cannot be continued
-            if objects is None:
-                objects = dropwhile(lambda each: each.name <= last, self._bucket.list(directory))
-            stored, remaining = next(objects, None), objects
-            return stored
+        def next_object() -> StoredObject | None:
+            nonlocal listing
+            if listing is None:
+                listing = dropwhile(lambda each: each.name <= last_name, self._bucket.list(directory))
+            try:
+                return next(listing, None)
+            except ArchiveUnavailable:
+                listing = None
+                raise
 
-        while (stored := self.retry(advance)) is not None:
-            last = stored.name
+        while (stored := self.retry(next_object)) is not None:
+            last_name = stored.name
             yield stored
 
     def delete(self, names: Sequence[str]) -> None:
@@ -83,8 +86,6 @@ class RetryingBucket:
     def _patience_for(self, failure: StoreFailure) -> float:
         if failure is StoreFailure.PERMANENT:
             return 0.0
-        return (
-            self._connect_patience
-            if failure is StoreFailure.UNREACHABLE and not self._has_responded
-            else self._patience
-        )
+        if failure is StoreFailure.UNREACHABLE and not self._has_responded:
+            return self._connect_patience
+        return self._patience

@@ -164,6 +164,15 @@ class KeyTable:
         self._with_outcome = deque(filter(attrgetter("outcome"), self.records))
         self._trim(now)
 
+    def comparable_keys(self) -> bytes:
+        """Encode what all replicas share: the keys, and which commands of a batch ran, but no outcomes."""
+        parts = []
+        for record in self.records:
+            parts.append(record.key)
+            if record.batch is not None:
+                parts.append(msgspec.msgpack.encode((record.batch.length, record.batch.gaps)))
+        return b"".join(parts) + self.retired.digest()
+
     def _trim(self, now: int) -> None:
         """Restore the limits."""
         keeps_keys = not APPLY_CONTEXT.predates(KEY_LIFETIME_RULES)
@@ -297,15 +306,10 @@ class IdempotencyKeys:
 
     def digest(self) -> bytes:
         """Return a hash of the keys, or nothing if there are none. Logs contain it."""
-        keys = [
-            b"".join(
-                each.key + msgspec.msgpack.encode((each.batch.length, each.batch.gaps)) if each.batch else each.key
-                for each in table.records
-            )
-            + table.retired.digest()
-            for _, table in sorted(self._tables.items())
-        ]
-        return hashlib.blake2b(msgspec.msgpack.encode(keys), digest_size=16).digest() if keys else b""
+        if not self._tables:
+            return b""
+        keys = [table.comparable_keys() for _scope, table in sorted(self._tables.items())]
+        return hashlib.blake2b(msgspec.msgpack.encode(keys), digest_size=16).digest()
 
     def all_slots_mark(self) -> bytes:
         """Return a value that changes when a command adds a record with `ALL_SLOTS`, but not when one is forgotten."""

@@ -33,16 +33,8 @@ class OfferedLoadResult:
     @classmethod
     def of(cls, offered: float, seconds: float, calls: CallStats) -> OfferedLoadResult:
         """Return the results of a load that was offered for ``seconds``."""
-        saturated, latency = True, calls.latency
-        if latency.count:
-            # The last reply takes at least the minimum latency even without a backlog, which matters on a slow network.
-            backlog = latency.count / calls.rate - seconds - latency.distribution[0][0]
-            saturated = (
-                backlog > MAX_BACKLOG_FRACTION * seconds or calls.error_count > MAX_ERROR_FRACTION * latency.count
-            )
-        return cls(
-            offered, calls.rate, latency, calls.late, {name: n for name, n in calls.errors.items() if n}, saturated
-        )
+        errors = {name: count for name, count in calls.errors.items() if count}
+        return cls(offered, calls.rate, calls.latency, calls.late, errors, _is_saturated(calls, seconds))
 
     def problem_cells(self) -> dict[str, Metric | str]:
         return {"errors": count_metric(sum(self.errors.values())), "late": count_metric(self.late)}
@@ -50,6 +42,17 @@ class OfferedLoadResult:
     @property
     def throughput_to_latency_ratio(self) -> float:
         return self.achieved / self.latency.mean if self.latency.count else 0.0
+
+
+def _is_saturated(calls: CallStats, seconds: float) -> bool:
+    """Return whether the system fell behind a load that was offered for ``seconds``, or failed too many calls."""
+    completed = calls.latency.count
+    if not completed or calls.error_count > MAX_ERROR_FRACTION * completed:
+        return True
+    # The last reply takes at least the minimum latency even without a backlog, which matters on a slow network.
+    minimum_latency, _percentile = calls.latency.distribution[0]
+    backlog_seconds = completed / calls.rate - seconds - minimum_latency
+    return backlog_seconds > MAX_BACKLOG_FRACTION * seconds
 
 
 def open_loop_puts(target: GroupUnderTest, rate: float, seconds: float, phase: Phase) -> CallStats:

@@ -16,7 +16,7 @@ from rayraft.bench.load.definition import ClientStyle
 from rayraft.bench.load.ycsb import key_name
 from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
-from rayraft.bench.report.metrics import count_metric, fraction_metric, latency_ratio, rate_metric, size_metric
+from rayraft.bench.report.metrics import Metric, count_metric, fraction_metric, latency_ratio, rate_metric, size_metric
 from rayraft.bench.report.results import Results, Row
 from rayraft.bench.sections.sharding import SHARDED_TIMEOUTS
 from rayraft.bench.session import call_on_node_host, node_reports
@@ -67,13 +67,7 @@ def memory(plan: Plan, stage: ProgressDisplay) -> Results:
 
 def memory_results(value_size: int, batch: int, samples: Sequence[ResourceUsageSample], intact: bool = True) -> Results:
     """Build the results. Records are overwritten, so only the log grows."""
-    rows = []
-    for sample in samples:
-        highest, disk = ("highest", "disk") if sample is samples[-1] else ("", "")
-        nodes = {f"node {node}": size_metric("", used) for node, used in sorted(sample.rss_bytes.items())}
-        most, entries = size_metric(highest, max(sample.rss_bytes.values())), count_metric(sample.log_entries)
-        rest = {"max": most, "log entries": entries, "total disk": size_metric(disk, sample.disk_bytes)}
-        rows.append(Row(f"{sample.commands:,}", {**nodes, **rest}))
+    rows = [_usage_row(sample, is_last=sample is samples[-1]) for sample in samples]
     # The largest growth of any node. This would reveal a log that is kept in memory.
     middle, end = samples[len(samples) // 2].rss_bytes, samples[-1].rss_bytes
     growth = max(0, *(end[node] - middle[node] for node in end))
@@ -81,6 +75,17 @@ def memory_results(value_size: int, batch: int, samples: Sequence[ResourceUsageS
     details = {"value_size": value_size, "batch": batch, "samples": samples}
     title = "Node memory and disk usage under sustained writes"
     return Results(title, rows, first_header="commands", details=details, intact=intact)
+
+
+def _usage_row(sample: ResourceUsageSample, *, is_last: bool) -> Row:
+    """Return the row of a sample. Runs are compared by their named metrics, so only the last row names any."""
+    cells: dict[str, Metric | str] = {}
+    for node, used in sorted(sample.rss_bytes.items()):
+        cells[f"node {node}"] = size_metric("", used)
+    cells["max"] = size_metric("highest" if is_last else "", max(sample.rss_bytes.values()))
+    cells["log entries"] = count_metric(sample.log_entries)
+    cells["total disk"] = size_metric("disk" if is_last else "", sample.disk_bytes)
+    return Row(f"{sample.commands:,}", cells)
 
 
 # --- write amplification ----------------------------------------------------------------------------------------------

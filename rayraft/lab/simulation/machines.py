@@ -30,14 +30,16 @@ def object_classes(plan: Plan) -> tuple[type, type]:
 
 
 def _classes_without_guards(plan: Plan) -> tuple[type, type]:
+    """Like `object_classes`, before any guards are added."""
     if plan.has(Feature.COORDINATION):
         return Coordinator, Coordinator
     has_timers = plan.has(Feature.TIMERS)
-    in_memory, on_disk = (Ringing, DiskRinging) if has_timers else (Notebook, DiskNotebook)
     if not plan.has(Feature.DISK):
-        return in_memory, Ringing if has_timers else RevisedNotebook
-    migrates_to_disk = plan.has(Feature.UPGRADES) and plan.seed % 2
-    return in_memory if migrates_to_disk else on_disk, on_disk
+        return (Ringing, Ringing) if has_timers else (Notebook, RevisedNotebook)
+    in_memory, on_disk = (Ringing, DiskRinging) if has_timers else (Notebook, DiskNotebook)
+    if plan.has(Feature.UPGRADES) and plan.seed % 2 == 1:  # in half of the runs, the upgrade moves the state to disk
+        return in_memory, on_disk
+    return on_disk, on_disk
 
 
 def initial_machine(plan: Plan, hazards: Hazards | None = None) -> ObjectMachine:

@@ -58,12 +58,16 @@ class AttributeHasher:
 
 
 def _named_parts(obj: Any) -> dict[str, Any]:
+    """Split an object's state into the parts to hash, by attribute. What cannot be split is named `WHOLE_STATE`."""
     cls: type = type(obj)
     hook = getattr(cls, DIGEST_HOOK, None)
-    state = ImageFinder().comparable_state(obj, in_name_order((hook or _state_of)(obj), obj))
+    state = hook(obj) if hook else _state_of(obj)
+    state = ImageFinder().comparable_state(obj, in_name_order(state, obj))
     if hook is None and saves_added_attributes(cls):
         return {WHOLE_STATE: state, **added_attributes(obj)}
-    parts = state_attributes(state) if type(state) is dict or not (hook or has_custom_state(cls)) else None
+    if type(state) is not dict and (hook or has_custom_state(cls)):  # the user has chosen its form
+        return {WHOLE_STATE: state}
+    parts = state_attributes(state)
     if parts is None or len(parts) > MAX_ATTRIBUTES or not all(type(name) is str for name in parts):
         return {WHOLE_STATE: state}
     return parts

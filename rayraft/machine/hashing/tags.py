@@ -31,13 +31,18 @@ def tag_of(environment: InstalledPackages | None, scheme: int = DIGEST_SCHEME) -
 
 
 def has_foreign_rows(rows: RowStore, saved_tag: str, environment: InstalledPackages | None) -> bool:
-    """Return whether rows that were saved with ``saved_tag`` may have other hashes than this node would give them."""
+    """Return whether rows that were saved with ``saved_tag`` may have other hashes than this node would give them.
+
+    Two kinds of value can: objects from packages, if the packages differ, and enum members that were hashed by name.
+    """
     if environment is None or saved_tag == tag_of(environment):
         return False
-    if rows.has_package_objects and saved_tag != tag_of(environment, _SCHEME_WITH_PICKLED_ENUMS):
+    differs_only_in_enums = saved_tag == tag_of(environment, _SCHEME_WITH_PICKLED_ENUMS)
+    if rows.has_package_objects and not differs_only_in_enums:
         return True
-    is_hashed_by_value = saved_tag.startswith(f"{DIGEST_SCHEME}:") and not saved_tag.endswith(FOREIGN_ROWS)
-    return not is_hashed_by_value and rows.may_have_enum_names()
+    # Rows that were already foreign when they were saved may be of any scheme.
+    may_be_of_older_scheme = not saved_tag.startswith(f"{DIGEST_SCHEME}:") or saved_tag.endswith(FOREIGN_ROWS)
+    return may_be_of_older_scheme and rows.may_have_enum_names()
 
 
 class UnchangedContent:

@@ -422,15 +422,24 @@ class _StateUnpickler(ClassMappingUnpickler):
     records_imports = True
 
     def _create_class(self, skeleton: Skeleton) -> Any:
-        if (known := cloudpickle_private.tracked_class(skeleton.class_id)) is not None:
-            copies = {(base.__module__, base.__name__): base for base in known.__bases__}
-            for base in (get_origin(each) or each for each in skeleton.bases):
-                key = getattr(base, "__module__", ""), getattr(base, "__name__", "")
-                if copies.get(key, base) is not base and self._lookup_class(key) is None:
-                    if is_live_in_dry_run(known):
-                        return super()._create_class(skeleton._replace(class_id=None))
-                    cloudpickle_private.redirect_tracked_classes(known, None)
+        known = cloudpickle_private.tracked_class(skeleton.class_id)
+        if known is not None and self._has_other_copy_of_base(known, skeleton):
+            # cloudpickle would return ``known`` for this ID. A dry run must leave it so, for the live state.
+            if is_live_in_dry_run(known):
+                skeleton = skeleton._replace(class_id=None)
+            else:
+                cloudpickle_private.redirect_tracked_classes(known, None)
         return super()._create_class(skeleton)
+
+    def _has_other_copy_of_base(self, known: type, skeleton: Skeleton) -> bool:
+        """Return whether ``known`` derives from another copy of a base of ``skeleton`` that has no substitute."""
+        known_bases = {(base.__module__, base.__name__): base for base in known.__bases__}
+        for written_base in skeleton.bases:
+            base = get_origin(written_base) or written_base  # `Base[T]` stands for `Base`
+            name = getattr(base, "__module__", ""), getattr(base, "__name__", "")
+            if name in known_bases and known_bases[name] is not base and self._lookup_class(name) is None:
+                return True
+        return False
 
 
 class CallUnpickler(_StateUnpickler):

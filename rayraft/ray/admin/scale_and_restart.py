@@ -152,30 +152,33 @@ def _shrink(cluster: GroupActors, nodes: int, on_progress: Progress) -> None:
 def _replace_unfit_voters(cluster: GroupActors, nodes: int, on_progress: Progress) -> dict[NodeId, str]:
     """Replace the unfit among the ``nodes`` voters that stay. Return those without a free machine, and why."""
     recovery_ends = time.monotonic() + min(VOTER_RECOVERY_SECONDS, seconds_left() / 4)
-    homeless: set[NodeId] = set()
+    without_machine: set[NodeId] = set()
     unfit: dict[NodeId, str] = {}
     for _ in poll():
-        before, reports, machines = cluster.configuration(), cluster.status(), membership.machine_view(cluster)
+        configuration, reports, machines = cluster.configuration(), cluster.status(), membership.machine_view(cluster)
         healthy = _healthy_replicas(reports)
         leader = cluster.leader(seconds_left())
-        unfit = _unfit_voters(_voters_to_keep(before, healthy, nodes, leader, machines), healthy, leader, machines)
-        todo = [node for node in unfit if node not in homeless]
-        if not todo:
+        staying = _voters_to_keep(configuration, healthy, nodes, leader, machines)
+        unfit = _unfit_voters(staying, healthy, leader, machines)
+        node = next((each for each in unfit if each not in without_machine), None)
+        if node is None:
             return unfit
-        node = todo[0]
         may_recover = machines.condition_of(node) is Condition.UP and unfit[node] != SHARES_MACHINE
         if may_recover and time.monotonic() < recovery_ends:
             continue
         on_progress(f"node {node} {unfit[node]}: looking for a machine to replace it")
         try:
-            on_progress(f"replaced node {node} with node {_replace(cluster, node, reports)}")
+            replacement = _replace(cluster, node, reports)
         except membership.MembershipChanged:  # the supervisor has withdrawn the replacement
             continue
-        except (NotEnoughMachines, MembershipRefused) as error:
-            if cluster.configuration().has_member(node) and not _is_being_replaced(cluster, node):
-                if isinstance(error, MembershipRefused):
-                    raise
-                homeless.add(node)
+        except NotEnoughMachines:
+            if _still_needs_replacement(cluster, node):
+                without_machine.add(node)
+        except MembershipRefused:
+            if _still_needs_replacement(cluster, node):
+                raise
+        else:
+            on_progress(f"replaced node {node} with node {replacement}")
     raise MembershipRefused(
         f"nodes {', '.join(map(str, unfit))} are down, or on draining or shared machines, and were not replaced in "
         "time: retry with a larger timeout"
@@ -204,11 +207,14 @@ def _replace(cluster: GroupActors, node: NodeId, reports: Reports) -> NodeId:
     return membership.replace(cluster, new)
 
 
-def _is_being_replaced(cluster: GroupActors, node: NodeId) -> bool:
-    """Return whether the supervisor or another client has started a replacement for ``node``."""
-    members = cluster.configuration().members()
+def _still_needs_replacement(cluster: GroupActors, node: NodeId) -> bool:
+    """Return False if the supervisor or another client has removed ``node``, or has started a replacement for it."""
+    configuration = cluster.configuration()
+    if not configuration.has_member(node):
+        return False
+    members = configuration.members()
     reports = received_reports(cluster.status())
-    return any(reports[other].replaces == node for other in _healthy_replicas(reports) if other in members)
+    return not any(reports[other].replaces == node for other in _healthy_replicas(reports) if other in members)
 
 
 def _require_reachable_majority(stay: Collection[NodeId], healthy: Collection[NodeId], nodes: int) -> None:

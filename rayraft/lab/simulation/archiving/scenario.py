@@ -373,9 +373,10 @@ class ArchivedDeployment(Deployment):
                 self.scheduler.after(self._rng.uniform(0.2, 4.0), partial(group.jump_clocks, -jump))
 
     def _store_damage(self, group: ArchivedGroup, kind: Damage | None = None) -> None:
-        rules, rng, damage = self.rules, self._rng, self.rules.damage
+        """Damage the store under its only writer, in the given way or a random one."""
         if not self._is_sole_writer(group):
             return
+        rng, damage = self._rng, self.rules.damage
         kind = kind or rng.choice(list(Damage))
         if kind is Damage.LATE_MOUNT:
             damage.unmount(rng.uniform(0.1, 6.0))
@@ -383,18 +384,28 @@ class ArchivedDeployment(Deployment):
                 self._restart(group)  # `start` creates a new archive in the empty directory
         elif kind is Damage.ROLLBACK:
             checkpoint = damage.checkpoint()
-            self.scheduler.after(
-                rng.uniform(0.1, 2.0), lambda: damage.roll_back(checkpoint) if self._is_sole_writer(group) else None
-            )
-        else:  # without its claim a paused writer is not fenced, and the loss of the newest record is a rollback
-            headers = rules.retained_headers()
-            kept = {
-                record_name(each.number) for each in headers if each.kind is RecordKind.CLAIM or each is headers[-1]
-            }
-            names = needed_objects(rng.choice((headers, headers[-1:]))) & self.store.bucket.objects.keys()
-            names |= {stored.name for stored in self.store.bucket.list(BUNDLE_DIRECTORY)}
-            if names := names - kept - {record_name(each.claim) for each in rules.headers}:
-                damage.lose(rng.choice(sorted(names)))
+
+            def roll_back() -> None:
+                if self._is_sole_writer(group):
+                    damage.roll_back(checkpoint)
+
+            self.scheduler.after(rng.uniform(0.1, 2.0), roll_back)
+        else:
+            self._lose_object()
+
+    def _lose_object(self) -> None:
+        """Lose a bundle, or an object that is needed by any retained record or, half of the time, by the newest."""
+        retained, bucket = self.rules.retained_headers(), self.store.bucket
+        affected = self._rng.choice((retained, retained[-1:]))
+        candidates = needed_objects(affected) & bucket.objects.keys()
+        candidates |= {stored.name for stored in bucket.list(BUNDLE_DIRECTORY)}
+        # Without its claim, a paused writer would not be fenced.
+        candidates -= {record_name(each.number) for each in retained if each.kind is RecordKind.CLAIM}
+        candidates -= {record_name(each.claim) for each in self.rules.headers}
+        if retained:  # the loss of the newest record would be a rollback
+            candidates.discard(record_name(retained[-1].number))
+        if candidates:
+            self.rules.damage.lose(self._rng.choice(sorted(candidates)))
 
     def _is_sole_writer(self, group: ArchivedGroup) -> bool:
         is_alone = [each for each in self._groups if not each.is_stopped] == [group] == [self._current]
