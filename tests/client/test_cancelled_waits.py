@@ -13,6 +13,7 @@ import pytest
 import rayraft
 from rayraft.client.client import wait_for_pending_commands
 from rayraft.client.guarded import call as waiting_call
+from rayraft.client.guarded.room import WaitingRoom
 from rayraft.client.handle import client_of
 from rayraft.machine.sharding.shard import Elsewhere
 from rayraft.testing import Sandbox
@@ -211,5 +212,47 @@ def test_a_call_that_is_woken_after_its_key_has_moved_stays_behind_an_older_one(
         patch.setattr(type(room._roster), "on_response", lambda *_: [newer._call.number])
         room._on_response(object(), object())
         assert not room._moving
+    buffer.put("a", "b")
+    assert rayraft.get([older, newer]) == ["a", "b"]
+
+
+def test_a_parked_call_does_not_move_while_a_newer_one_is_in_flight(buffer):
+    room = client_of(buffer).waiting_room
+    older, newer = buffer.take.remote(), buffer.take.remote()
+    until_waiting(buffer, 2)
+    with replica_execution_context(), room._lock:
+        room._send(newer._call, None)
+        room._end_parked_calls(Elsewhere())
+        assert not room._moving
+    until(lambda: not any(line.must_move for line in [*room._lines.values()]))
+    until_waiting(buffer, 2)
+    buffer.put("a", "b")
+    assert rayraft.get([older, newer]) == ["a", "b"]
+
+
+def test_a_call_that_another_shard_must_serve_takes_the_older_ones_along(buffer):
+    room = client_of(buffer).waiting_room
+    older, newer = buffer.take.remote(), buffer.take.remote()
+    until_waiting(buffer, 2)
+    with replica_execution_context(), room._lock:
+        room._end(newer._call, Elsewhere())
+        room._advance(room._lines[newer._call.line])
+        assert room._moving == [[older._call, newer._call]]
+    buffer.put("a", "b")
+    assert rayraft.get([older, newer]) == ["a", "b"]
+
+
+def test_equal_calls_reach_one_room_even_if_their_key_moves_again_while_they_are_located(buffer, monkeypatch):
+    room = client_of(buffer).waiting_room
+    outdated = WaitingRoom(client_of(buffer))
+    rooms = iter([outdated])
+    older, newer = buffer.take.remote(), buffer.take.remote()
+    until_waiting(buffer, 2)
+    monkeypatch.setattr("rayraft.client.guarded.room.room_of", lambda call: next(rooms, room))
+    with room._lock:
+        room._end_parked_calls(Elsewhere())
+    until(lambda: not room._moving)
+    assert not outdated.calls()
+    assert room.calls() == [older._call, newer._call]
     buffer.put("a", "b")
     assert rayraft.get([older, newer]) == ["a", "b"]

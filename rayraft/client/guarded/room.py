@@ -42,10 +42,11 @@ class EqualCalls:
     refused: dict[WaitingCall, None] = field(default_factory=dict)  # that attempt was not ready
     unsent: dict[WaitingCall, None] = field(default_factory=dict)  # an attempt could overtake the others
     calls: dict[WaitingCall, None] = field(default_factory=dict)  # all of them, including those on the roster
+    must_move: bool = False  # a key has gone to another shard
 
     def lets_new_call_try(self, call: WaitingCall) -> bool:
         """Return whether a new call may be sent at once, because it cannot overtake another."""
-        if len(self.calls) != len(self.trying):
+        if self.must_move or len(self.calls) != len(self.trying):
             return False
         return not self.trying or self.trying[0].encoded == call.encoded
 
@@ -59,6 +60,7 @@ class WaitingRoom:
     3. The client never takes ``_lock``, so this may call the client while holding it.
     4. The calls of each method stay within `ClientConfig.max_open_bytes`. They share that limit with no other calls,
        which may be the ones that make their guard true.
+    5. Equal calls move to another shard together and in order, once none of them has an attempt in flight.
     """
 
     def __init__(self, client: Client) -> None:
@@ -70,7 +72,7 @@ class WaitingRoom:
         self._lines: dict[object, EqualCalls] = {}
         self._attempts: dict[Packet, list[WaitingCall]] = {}
         self._deadlines: list[tuple[float, int]] = []  # a heap, which may include calls that have ended
-        self._moving: list[WaitingCall] = []  # on their way to the room of another shard's client
+        self._moving: list[list[WaitingCall]] = []  # lines on their way to the room of another shard's client
         self._roster = Roster(secrets.randbits(63))
         self._cancel_poll: Callable[[], None] = lambda: None
         self._left: deque[WaitingCall] = deque()  # served after their callers left; finalizers add to it
@@ -157,7 +159,7 @@ class WaitingRoom:
             self._notify(call)
 
     def calls(self) -> list[WaitingCall]:
-        return [*self._calls.copy().values(), *self._moving]
+        return [*self._calls.copy().values(), *itertools.chain(*self._moving)]
 
     def last_poll(self) -> WaitPoll | None:
         return self._roster.last_poll()
@@ -241,13 +243,25 @@ class WaitingRoom:
     def _advance(self, line: EqualCalls) -> None:
         while line.trying and (attempt := line.trying[0].attempt) is not None and attempt.done():
             self._settle(line.trying.popleft(), line)
-        if not line.trying and (line.refused or line.unsent):
-            other_python = self._client.other_python
-            for call in [*line.refused, *line.unsent]:
-                packet = pack_calls([call.encoded])
-                call.parked.packet = packet if other_python is None else other_python.adapt_packet(packet)
-                self._roster.add(call.number, call.parked)
-            line.refused, line.unsent = {}, {}
+        if line.trying:
+            return
+        unlisted = [*line.refused, *line.unsent]
+        line.refused, line.unsent = {}, {}
+        if not line.must_move:
+            for call in unlisted:
+                self._park(call)
+        elif all(call.attempt is None for call in line.calls):
+            calls = [*line.calls]
+            self._moving.append(calls)
+            for call in calls:
+                self._leave(call)
+            self._events.put(lambda: None)  # this may be a caller's thread
+
+    def _park(self, call: WaitingCall) -> None:
+        other_python = self._client.other_python
+        packet = pack_calls([call.encoded])
+        call.parked.packet = packet if other_python is None else other_python.adapt_packet(packet)
+        self._roster.add(call.number, call.parked)
 
     def _settle(self, call: WaitingCall, line: EqualCalls) -> None:
         attempt, call.attempt = call.attempt, None
@@ -284,20 +298,46 @@ class WaitingRoom:
         self._has_room.notify_all()
 
     def _end(self, call: WaitingCall, error: BaseException) -> None:
-        self._leave(call)
         if isinstance(error, Elsewhere):
-            self._moving.append(call)
+            line = self._lines[call.line]
+            line.must_move = True
+            line.unsent[call] = None
         else:
+            self._leave(call)
             call.outcome.fail(error)
 
-    def _move(self, call: WaitingCall) -> None:
-        try:
-            if (error := self._reason_to_stop(call)) is not None:
-                raise error
-            call.settings = call.locate()
-            room_of(call).enter(call, is_new=False)
-        except Exception as error:
-            call.outcome.fail(error)
+    def _move(self, calls: list[WaitingCall]) -> None:
+        """Hand a line to the room of its new shard. One by one, a newer call could take a shorter route."""
+        earlier = None
+        calls_by_room = self._locate(calls)
+        while len(calls_by_room) > 1 and calls_by_room != earlier:  # the key has moved again meanwhile
+            earlier = calls_by_room
+            calls_by_room = self._locate(calls)
+        for room, arrivals in calls_by_room.items():
+            room._take_over(arrivals)
+
+    def _take_over(self, calls: list[WaitingCall]) -> None:
+        with self._lock:
+            for call in calls:
+                try:
+                    self.enter(call, is_new=False)
+                except Exception as error:
+                    call.outcome.fail(error)
+
+    def _locate(self, calls: list[WaitingCall]) -> dict[WaitingRoom, list[WaitingCall]]:
+        """Group calls by the room that now serves their key, and fail those that cannot go on."""
+        calls_by_room: dict[WaitingRoom, list[WaitingCall]] = {}
+        for call in calls:
+            if call.outcome.done:
+                continue
+            try:
+                if (error := self._reason_to_stop(call)) is not None:
+                    raise error
+                call.settings = call.locate()
+                calls_by_room.setdefault(room_of(call), []).append(call)
+            except Exception as error:
+                call.outcome.fail(error)
+        return calls_by_room
 
     def _poll(self) -> None:
         if (poll := self._roster.next_poll(self._client.session.id)) is None:
@@ -343,17 +383,13 @@ class WaitingRoom:
 
     def _end_parked_calls(self, error: BaseException) -> None:
         self._client.leave_waiting_lines()
-        lines_with_attempts: set[object] = set()
         for call in [*self._calls.values()]:
-            line = self._lines[call.line]
-            if call.attempt is not None:
-                lines_with_attempts.add(call.line)
-            elif not (isinstance(error, Elsewhere) and call.line in lines_with_attempts):
+            if call.attempt is None:
                 self._end(call, error)
-            elif call not in line.refused:  # it would reach the new shard before an older call, so it moves after that
-                line.unsent[call] = None
         self._cancel_poll()
         self._roster = Roster(secrets.randbits(63))
+        for line in [*self._lines.values()]:
+            self._advance(line)
 
     def check_invariants(self) -> None:
         with self._lock:
