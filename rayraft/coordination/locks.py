@@ -90,20 +90,13 @@ class _LockBase(Primitive):
 
     def _acquire(self, timeout: Duration | None, amount: int = 1, value: Any = None) -> WaitGenerator[Held | None]:
         timeout, since = check_timeout(timeout), uptime()
-        options: dict[str, Any] = {
-            name: given
-            for name, given, default in (
-                ("size", self._size, 1), ("amount", amount, 1), ("ttl", self._ttl, None), ("value", value, None),
-            )
-            if given is not default
-        }  # fmt: skip
+        arguments = self._size, amount, self._ttl, value
 
         def make(ticket: str, token: int | None) -> Held | None:
             return Held(self._coordinator, self._place, ticket, token, self._ttl, since) if token else None
 
         recorder = current_recorder()
         if recorder is not None:
-            arguments = self._size, amount, self._ttl, value
             asked = HoldingRequest(
                 self._coordinator,
                 "acquire",
@@ -117,7 +110,7 @@ class _LockBase(Primitive):
             )
             return (yield from recorder.acquire(asked, make))
         held: Held | None = yield from request(
-            self._coordinator, "acquire", self._place, timeout, timeout != 0, make=make, **options
+            self._coordinator, "acquire", self._place, timeout, timeout != 0, *arguments, make=make
         )
         if held is not None:
             yield from held.catch_up(since)

@@ -82,19 +82,6 @@ class Waiter:
     1. However the wait ends, the request leaves the wait queue unless it is known to be granted or refused.
     """
 
-    __slots__ = (
-        "__weakref__",
-        "_mailbox",
-        "early_response",
-        "is_settled",
-        "is_withdrawn",
-        "latest_response",
-        "lost_jobs",
-        "pending_response",
-        "place",
-        "ticket",
-    )
-
     def __init__(self, mailbox: Mailbox, ticket: str, place: str) -> None:
         self._mailbox = mailbox
         self.ticket, self.place = ticket, place
@@ -131,6 +118,13 @@ class Waiter:
                 self.early_response = response
         if arrival is not None:
             arrival.resolve(response)
+
+    def replay_events(self) -> None:
+        """Pass the events that have overtaken the response to the holdings that were made from it."""
+        if self.latest_response is not _UNSET:
+            self._mailbox._update_holding(self.ticket, self.latest_response)
+        for ticket in self.lost_jobs:
+            self._mailbox._mark_lost(ticket)
 
     def __del__(self) -> None:
         if not getattr(self, "is_settled", True) and not self._mailbox.is_inherited:  # Ctrl-C interrupted `close`
@@ -235,13 +229,13 @@ class Mailbox:
 
         return SyncOrAsync(started.result, in_order)
 
-    def _send_poll(self, poll: Poll) -> None:
-        # The client must not keep the mailbox alive, because the mailbox keeps the client open.
+    def _send_poll(self, poll: Poll, *, is_spare: bool = False) -> None:
+        """Send a poll. The client must not keep the mailbox alive, because the mailbox keeps the client open."""
         mailbox_ref = weakref.ref(self)
 
         def deliver(news: PollResponse | BaseException) -> None:
             if (mailbox := mailbox_ref()) is not None:
-                mailbox._on_poll_response(news)
+                (mailbox._on_spare_poll_response if is_spare else mailbox._on_poll_response)(news)
 
         self._client.poll(poll, deliver, provider_of(self.coordinator).owner)
 
@@ -252,16 +246,10 @@ class Mailbox:
             if self._spare_polls >= min(len(self.waiters) - 1, MAX_SPARE_POLLS):
                 return
             self._spare_polls += 1
-        mailbox_ref = weakref.ref(self)
-
-        def deliver(response: PollResponse | BaseException) -> None:
-            if (mailbox := mailbox_ref()) is not None:
-                mailbox._on_spare_poll_response(response)
-
         try:
-            self._client.poll(spare_poll(self._topic), deliver, provider_of(self.coordinator).owner)
+            self._send_poll(spare_poll(self._topic), is_spare=True)
         except RayraftError as error:  # the regular poll reports it
-            deliver(error)
+            self._on_spare_poll_response(error)
 
     def _on_spare_poll_response(self, response: PollResponse | BaseException) -> None:
         with self.lock:
@@ -568,8 +556,7 @@ def request_many(
         made = [make(each.ticket, answer) for each, answer in zip(waiters, answers, strict=False)]
         for each in waiters:
             each.is_settled = True
-            if each.latest_response is not _UNSET:
-                mailbox._update_holding(each.ticket, each.latest_response)
+            each.replay_events()
         return made
     finally:
         for each in waiters:
@@ -588,11 +575,10 @@ def request(
     on_queued: Callable[[], None] = lambda: None,
     on_unreadable: Callable[[str, Unreadable], None] = lambda ticket, error: None,
     max_queued_s: float | None = None,
-    **kwargs: Any,
 ) -> WaitGenerator[Any]:
     """Send a command that may have to queue. Return the response, or ``make(ticket, response)``.
 
-    ``command`` receives ``name``, a new ticket that ends in ``suffix``, ``args`` and ``kwargs``. It returns None if the
+    ``command`` receives ``name``, a new ticket that ends in ``suffix``, and ``args``. It returns None if the
     ticket has to wait. A caller that stops waiting for any reason leaves the queue and releases any late grant. After
     ``timeout_s``, return None, or raise CommandTimeout if the group has not replied at all. ``is_final`` means that a
     grant cannot be undone, so it counts even if it arrives late. Exceptions from the command propagate.
@@ -622,7 +608,7 @@ def request(
 
     try:
         sent_at = time.monotonic()
-        answer = yield from outcome_of(LazyCall(getattr(group, command), name, waiter.ticket, *args, **kwargs))
+        answer = yield from outcome_of(LazyCall(getattr(group, command), name, waiter.ticket, *args))
         if answer is None:
             arrival = waiter.response_future()
             if command in _SINGLE_GRANT_COMMANDS and time.monotonic() - sent_at >= SPARE_POLL_LATENCY_SECONDS:
@@ -639,9 +625,8 @@ def request(
                     withdrawal = error
                 last_s = MIN_REPLY_TIMEOUT_SECONDS if is_final else WITHDRAW_TIMEOUT_SECONDS
                 if max_queued_s is not None:  # the caller may have time left
-                    last_s = max(
-                        last_s, timeout_of(coordinator) if limits.seconds_left is None else limits.seconds_left
-                    )
+                    seconds_left = limits.seconds_left
+                    last_s = max(last_s, timeout_of(coordinator) if seconds_left is None else seconds_left)
                 group = coordinator.options(timeout=min(timeout_of(coordinator), last_s))
                 waiter.is_settled = yield from outcome_of(LazyCall(group.withdraw, waiter.ticket))
                 if waiter.is_settled:
@@ -652,10 +637,7 @@ def request(
         if mailbox.error is not None and not is_final:
             raise copy_error(mailbox.error)
         made = make(waiter.ticket, answer)
-        if waiter.latest_response is not _UNSET:
-            mailbox._update_holding(waiter.ticket, waiter.latest_response)
-        for ticket in waiter.lost_jobs:
-            mailbox._mark_lost(ticket)
+        waiter.replay_events()
         if waiter.is_withdrawn:
             return None
         waiter.is_settled = True

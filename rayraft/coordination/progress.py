@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Hashable, Iterable
 from hashlib import blake2b
+from itertools import batched
 from typing import Any
 
 from msgspec import msgpack
@@ -109,19 +110,12 @@ class Progress(TaskSource[Part]):
         """Add parts, starting with those passed to the constructor. A loop calls this when it starts."""
         check_coordinator(self._coordinator)
         if self._new is not None:
-            for start in range(0, max(1, len(self._new)), ADD_PARTS_BATCH_SIZE):
-                yield LazyCall(
-                    self._coordinator.plan,
-                    self._place,
-                    self._sealed("plan", self._new[start : start + ADD_PARTS_BATCH_SIZE]),
-                    self._items,
-                    len(self._new),
-                )
+            for batch in [*batched(self._new, ADD_PARTS_BATCH_SIZE, strict=False)] or [()]:  # an empty list counts too
+                keys = self._sealed("plan", batch)
+                yield LazyCall(self._coordinator.plan, self._place, keys, self._items, len(self._new))
             self._new = None
-        added = self._sealed("plan", items)
-        list_args = (self._items,) if self._items else ()
-        for start in range(0, len(added), ADD_PARTS_BATCH_SIZE):
-            yield LazyCall(self._coordinator.plan, self._place, added[start : start + ADD_PARTS_BATCH_SIZE], *list_args)
+        for batch in batched(self._sealed("plan", items), ADD_PARTS_BATCH_SIZE, strict=False):
+            yield LazyCall(self._coordinator.plan, self._place, [*batch], self._items)
 
     def _take_command_arguments(self, wait: bool, *finished: str) -> tuple[Any, ...]:
         return self._ttl, [*finished], wait, self._attempts, self._items

@@ -56,8 +56,7 @@ class Ownership:
         """Return the small keys, which now stay as they are, and the owner that has written them."""
         self._connection.call("version", self.prefix + OWNER_KEY)  # enables versions
         while True:
-            # An owner of format 1 neither waits nor has a mark, so the version of the state shows its commits.
-            found = self._read(OWNER_KEY, STARTING_KEY, layout.STATE_KEY, REPLACED_PREFIX + self._me.actor)
+            found = self._read(OWNER_KEY, STARTING_KEY, REPLACED_PREFIX + self._me.actor)
             owner_text = found[OWNER_KEY][0]
             owner = self._decode(owner_text)
             starting = self._decode(found[STARTING_KEY][0])
@@ -168,11 +167,6 @@ class Ownership:
         owner = self._decode(found[OWNER_KEY][0])
         if self._claim is not None:
             starting = self._decode(found[STARTING_KEY][0])
-            if starting == self._me and owner is not None and owner.format < layout.FORMAT:
-                return StaleFence(
-                    f"{self.subject} is still being written by {owner.description}, which runs rayraft 1, so this "
-                    "actor has not started. Kill that actor, and create this one again"
-                )
             if starting is not None and starting != self._me:
                 owner = starting
         if owner is None:

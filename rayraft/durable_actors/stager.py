@@ -2,8 +2,7 @@
 
 import math
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from contextvars import ContextVar
 from weakref import WeakSet
 
@@ -113,15 +112,15 @@ class Stager:
         ran = self._turns.ran()
         ended = [call for call in ran if call.outcome is not None]
         deferred = self._outcomes.deferred()
-        with self._as_own_code():
+        with is_inside.set(True):  # a property or ``__reduce__`` may call the actor's methods
             self.has_failed = True
             positions = self._pickle()
             self.has_failed = False
             has_changed = revision != self._saver.revision
+            entries = {}
             if has_changed:
                 self._blame([*self._turns.moving(), *self._turns.ran()], ended)
-            entries = {}
-            if has_changed:  # for the calls that have ended during the pickling
+                # Further calls may have ended during the pickling.
                 late = self._outcomes.deferred()
                 entries = {task: dump_interruption(count_items(late[task])) for task in late.keys() - deferred.keys()}
             entries |= deferred
@@ -133,15 +132,6 @@ class Stager:
         for call in ended:
             call.staged = staged
         return staged
-
-    @contextmanager
-    def _as_own_code(self) -> Iterator[None]:
-        """A property or ``__reduce__`` may call the actor's methods."""
-        token = is_inside.set(True)
-        try:
-            yield
-        finally:
-            is_inside.reset(token)
 
     def _pickle(self) -> dict[Call, Position]:
         """Stage the state, and return where the running calls were."""

@@ -40,7 +40,7 @@ class Position(NamedTuple):
 
 @cache
 def _loops(code: CodeType) -> list[range]:
-    jumps = (each for each in dis.get_instructions(code) if each.opcode in dis.hasjrel or each.opcode in dis.hasjabs)
+    jumps = (each for each in dis.get_instructions(code) if each.opcode in dis.hasjump)
     return [range(jump.argval, jump.offset + 1) for jump in jumps if jump.argval <= jump.offset]
 
 
@@ -132,7 +132,7 @@ class Turns:
         seconds = time.monotonic() - turn.since
         if seconds < PATIENCE_SECONDS:
             return False
-        return seconds >= PATIENCE_UNDER_LOCK_SECONDS or not any(map(_is_held, self._locks))
+        return seconds >= PATIENCE_UNDER_LOCK_SECONDS or not any(lock.locked() for lock in self._locks)
 
     def positions(self) -> dict[Call, Position]:
         """Return where the calls that have a turn are."""
@@ -163,8 +163,3 @@ class Turns:
                 self._ran.pop(call, None)
             for call, turn in self._turns.items():
                 turn.saved_at = positions.get(call)
-
-
-def _is_held(lock: Any) -> bool:
-    """An RLock has no method for this, and trying to acquire it could make the actor's own attempt fail."""
-    return "<locked" in repr(lock)

@@ -32,7 +32,7 @@ def compile_cron(expression: str, timezone: str, now: float) -> Cron:
     fields = _parse(expression)
     minute, hour = fields.parts[-5:-3]
     return Cron(
-        sorted(getattr(fields, "seconds", [0])),  # cronsim 2.6 has no seconds field
+        sorted(fields.seconds),
         sorted(fields.minutes),
         sorted(fields.hours),
         sorted(fields.months),

@@ -123,9 +123,8 @@ def wait_ready[Remote: Awaitable[Any]](
         raise BadConfiguration(f"num_returns must be an integer from 1 to {len(given)}, not {num_returns!r}")
     _start(given)
     ready = {*_wait_interruptibly(_ready_positions, given, num_returns, limit)}
-    return [each for at, each in enumerate(given) if at in ready], [
-        each for at, each in enumerate(given) if at not in ready
-    ]
+    pending = [each for at, each in enumerate(given) if at not in ready]
+    return [given[at] for at in sorted(ready)], pending
 
 
 def _check_limit(timeout: Duration | None) -> float | None:
@@ -180,8 +179,7 @@ def _parts_of(future: Any) -> Iterable[Result]:
         return future._parts()  # type: ignore[no-any-return]
     if future not in _stand_ins:
         _stand_ins[future] = (packet := Packet()).add(b"step", inf)
-        arrival = future.run.history.commit_future(future.key) if isinstance(future, RecordedResult) else future.arrival
-        arrival.add_done_callback(lambda _: packet.complete(None))
+        future.completion().add_done_callback(lambda _: packet.complete(None))
     return (_stand_ins[future],)
 
 

@@ -7,7 +7,7 @@ import hashlib
 import os
 import secrets
 import traceback
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple, NoReturn
@@ -18,6 +18,7 @@ from rayraft.coordination.held import Holding
 from rayraft.errors import BadCall, CommandFailed, FlowStopped, Unreadable
 from rayraft.machine.coordination.retries import MAX_ERROR
 from rayraft.machine.pickling.arguments import PLAIN_TYPES, pickle_value
+from rayraft.machine.pickling.fidelity.deferred import Deferred
 from rayraft.machine.pickling.fidelity.fallback import without_fallback
 from rayraft.machine.pickling.fidelity.subclasses import exception_fields
 from rayraft.machine.pickling.unpickling import loads_result
@@ -43,6 +44,14 @@ class Outcome(NamedTuple):
     value: Any = None
     error: BaseException | None = None
     data: bytes | None = None  # the serialized form, if the outcome comes from another process
+
+    @classmethod
+    async def of(cls, work: Awaitable[Any]) -> Outcome:
+        """Wait for a result or an error. A cancellation propagates."""
+        try:
+            return cls(await work)
+        except Exception as error:
+            return cls(error=error)
 
     def get(self) -> Any:
         if self.error is None:
@@ -188,7 +197,7 @@ def pack_run_error(
 
 
 def _unreadable(reason: str) -> bytes:
-    return pickle_value(_PicklesAsCall(raise_unreadable, reason))
+    return pickle_value(Deferred(raise_unreadable, reason))
 
 
 def raise_unreadable(reason: str) -> NoReturn:
@@ -219,7 +228,7 @@ def _pack_chain(error: BaseException, dumps: Serializer, outer: BaseException | 
         nodes.append((data, members, link(each.__cause__), link(each.__context__), each.__suppress_context__))
     if nodes[0][1:4] == (None, None, None):
         return nodes[0][0], lost
-    return pickle_value(_PicklesAsCall(rebuild_chain, nodes)), lost
+    return pickle_value(Deferred(rebuild_chain, nodes)), lost
 
 
 def _pack_single_error(error: BaseException, dumps: Serializer, enclosing: tuple[int, ...] = ()) -> bytes | None:
@@ -236,7 +245,7 @@ def _pack_single_error(error: BaseException, dumps: Serializer, enclosing: tuple
         if isinstance(error, BaseExceptionGroup):
             return dumps((type(error), error.message, attributes))
         slots = {name: part(value) for name, value in exception_fields(error).items()}
-        return dumps(_PicklesAsCall(rebuild_error, type(error), tuple(map(part, error.args)), attributes, slots))
+        return dumps(Deferred(rebuild_error, type(error), tuple(map(part, error.args)), attributes, slots))
 
     for pack_it in (in_parts,) if isinstance(error, BaseExceptionGroup) else (partial(dumps, error), in_parts):
         with contextlib.suppress(Exception):
@@ -258,23 +267,13 @@ def _is_faithful_copy(copy: Any, error: BaseException) -> bool:
     return bool(shape(copy) == shape(error))
 
 
-class _PicklesAsCall:
-    """A placeholder that unpickles as the result of calling a function with the given arguments."""
-
-    def __init__(self, function: Callable[..., Any], *args: Any) -> None:
-        self._call = function, args
-
-    def __reduce__(self) -> Any:
-        return self._call
-
-
 def _picklable_part(dumps: Serializer, enclosing: tuple[int, ...], value: Any) -> Any:
     """Return what to pickle for an argument or attribute of an error, or None if it cannot be pickled."""
     if type(value) in PLAIN_TYPES:
         return value
     if isinstance(value, BaseException) and not isinstance(value, BaseExceptionGroup) and id(value) not in enclosing:
         data = _pack_single_error(value, dumps, enclosing)
-        return data and _PicklesAsCall(rebuild_chain, [(data, None, None, None, False)])
+        return data and Deferred(rebuild_chain, [(data, None, None, None, False)])
     with contextlib.suppress(Exception):
         unpack(dumps(value))
         return value

@@ -42,7 +42,7 @@ UTC: Final = ZoneInfo("UTC")
 
 @dataclass(frozen=True)
 class Scheduler:
-    """A schedule's options, and the workflow that drives it if the coordinator has no `Features.schedules`.
+    """A schedule's options, and the workflow that drives one which was stored before coordinators had timers.
 
     Stored runs refer to this class and its fields by name.
     """

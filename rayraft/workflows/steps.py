@@ -69,9 +69,8 @@ class StepFunction[**Arguments, Value]:
 
     def _apply_options(self, options: dict[str, Any]) -> None:
         vars(self).update({name: value for name, value in options.items() if name in STEP_OPTION_NAMES})
-        self.resources = self.resources | {
-            name: value for name, value in options.items() if name not in STEP_OPTION_NAMES
-        }
+        task_options = {name: value for name, value in options.items() if name not in STEP_OPTION_NAMES}
+        self.resources = self.resources | task_options
 
     def __getstate__(self) -> dict[str, Any]:
         return {**vars(self), "retries": self.retries, "task": None}
@@ -117,20 +116,17 @@ class StepFunction[**Arguments, Value]:
         elif is_async:
             result = self._call_async(args, kwargs, claim)
         else:
-            values = [each.result() if isinstance(each, StepResult) else each for each in (*args, *kwargs.values())]
-            result = call_here(
-                self.function, values[: len(args)], dict(zip(kwargs, values[len(args) :], strict=True)), claim
-            )
+            values = [each.result() if isinstance(each, StepResult) else each for each in args]
+            keywords = {name: each.result() if isinstance(each, StepResult) else each for name, each in kwargs.items()}
+            result = call_here(self.function, values, keywords, claim)
         return result  # type: ignore[no-any-return]
 
     async def _call_async(self, args: Any, kwargs: Any, this: ThisStep) -> Any:
-        values = [await each if isinstance(each, StepResult) else each for each in (*args, *kwargs.values())]
+        values = [await each if isinstance(each, StepResult) else each for each in args]
+        keywords = {name: await each if isinstance(each, StepResult) else each for name, each in kwargs.items()}
         function: Any = self.function
-        before = CURRENT_WORKFLOW_SCOPE.set(this)
-        try:
-            return await function(*values[: len(args)], **dict(zip(kwargs, values[len(args) :], strict=True)))
-        finally:
-            CURRENT_WORKFLOW_SCOPE.reset(before)
+        with CURRENT_WORKFLOW_SCOPE.set(this):
+            return await function(*values, **keywords)
 
     def remote(self, *args: Any, **kwargs: Any) -> StepResult:
         """Start the step as a Ray task with a snapshot of its arguments, and return a future immediately.

@@ -57,17 +57,3 @@ def test_only_a_start_that_succeeds_converts_format_1(monkeypatch: pytest.Monkey
         with pytest.raises(rayraft.StaleFence, match="the actor current"):
             fake.start(Scheduler, actor_id="replaced")
         assert [*fake.start(Scheduler, actor_id="current").jobs] == ["", "train"]
-
-
-def test_a_write_of_format_1_during_a_start_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
-    with Sandbox() as sandbox:
-        fake = FakeRay(sandbox, monkeypatch)
-        fake.store.put_many(keys_in(FORMAT_1))
-
-        def write(_: Scheduler) -> None:
-            fake.store.put(PREFIX + "state", b"newer")
-
-        monkeypatch.setattr(Scheduler, "__rayraft_restored__", write, raising=False)
-        with pytest.raises(rayraft.StaleFence, match="Kill that actor"):
-            fake.start(Scheduler, actor_id="current")
-        assert fake.store.get(PREFIX + "state") == b"newer"

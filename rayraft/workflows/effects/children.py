@@ -77,11 +77,7 @@ def _until_answered(idempotent: Callable[[], WaitGenerator[Any]]) -> WaitGenerat
 
 def _record(claim: HistorySlot, name: str, steps: WaitGenerator[Any]) -> None:
     async def perform() -> HistoryEntry:
-        try:
-            outcome = Outcome(await wait_async(steps))
-        except Exception as error:
-            outcome = Outcome(error=error)
-        return history_entry_for_outcome(claim, outcome)[0]
+        return history_entry_for_outcome(claim, await Outcome.of(wait_async(steps)))[0]
 
     claim.branch.started_calls["run", name] = [claim.key]
     claim.branch.run.recorder.start(claim.key, EFFECT, perform())
@@ -228,10 +224,7 @@ class ChildResult(RecordedResult):
         run, outcomes = self.run, list[Outcome]()
 
         async def work() -> None:
-            try:
-                outcomes.append(Outcome(await wait_async(steps)))
-            except Exception as error:
-                outcomes.append(Outcome(error=error))
+            outcomes.append(await Outcome.of(wait_async(steps)))
 
         def has_ended() -> bool:
             return self.key not in run.recorder.operations
@@ -297,11 +290,9 @@ class ChildResult(RecordedResult):
         return self._wait_in_thread(timeout, is_shared)
 
     def _wait_in_thread(self, timeout: float | None, is_shared: bool) -> Outcome:
-        run, claim = self.run, self._history_slot
+        claim, error = self._history_slot, self._timeout_error(timeout)
         try:
-            if run.wait_with_recorded_timeout(
-                claim.branch, self.is_recorded, timeout, error := self._timeout_error(timeout)
-            ):
+            if self.run.wait_with_recorded_timeout(claim.branch, self.is_recorded, timeout, error):
                 return Outcome(error=error)
         finally:
             if not is_shared:
@@ -309,14 +300,8 @@ class ChildResult(RecordedResult):
         return self.deliver(claim.branch)
 
     async def _wait_in_task(self, timeout: float | None, is_shared: bool) -> Outcome:
-        async def outcome() -> Outcome:
-            try:
-                return Outcome(await self)
-            except Exception as error:
-                return Outcome(error=error)
-
         try:
-            return await (outcome() if timeout is None else asyncio.wait_for(outcome(), timeout))
+            return await (Outcome.of(self) if timeout is None else asyncio.wait_for(Outcome.of(self), timeout))
         except TimeoutError as error:
             expired = self._timeout_error(timeout)
             expired.__context__ = error

@@ -72,7 +72,7 @@ class Inbox:
         if until is None or not self._receive_lock.locked():
             return await self._receive_lock.acquire()
         while left := self._run.backend.seconds_to_wait(until):
-            with suppress(asyncio.TimeoutError):
+            with suppress(TimeoutError):
                 return await asyncio.wait_for(self._receive_lock.acquire(), left)
         return False
 

@@ -156,11 +156,8 @@ class CallResult(RecordedResult):
         if claim.entry is None:
             run.gate.block(claim)
             run.keep_order(claim, self._target(is_query=False), self._target(is_query=True))
-            before = CURRENT_WORKFLOW_SCOPE.set(None)
-            try:
+            with CURRENT_WORKFLOW_SCOPE.set(None):
                 entry = wait(self._make_entry(self._operation(), claim.branch.last_sent_call))
-            finally:
-                CURRENT_WORKFLOW_SCOPE.reset(before)
             run.recorder.record(entry)
         return self.deliver(claim.branch).get()
 

@@ -27,20 +27,13 @@ class Cancellation:
         self.delivered_to_root = WaitableFuture()
         # True if the function returned first, and False if the cancellation was raised first.
         self.is_too_late = WaitableFuture()
-        self._has_returned = False
+        self.has_returned = False  # then it is too late for a cleanup, and the function's remote steps finish
         self._waiters: list[WaitableFuture] = []
         self._latest_seq = 0  # of the recorded cancellations that this execution has raised
 
-    @property
-    def has_returned(self) -> bool:
-        """Whether the function has returned. Then it is too late for a cleanup, and its remote steps finish."""
-        return self._has_returned
-
-    @has_returned.setter
-    def has_returned(self, has_returned: bool) -> None:
-        self._has_returned = has_returned
-        if has_returned:
-            self.is_too_late.resolve(True)
+    def note_return(self) -> None:
+        self.has_returned = True
+        self.is_too_late.resolve(True)
 
     def request(self, reason: str) -> None:
         self.reason = reason

@@ -135,11 +135,8 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         super().close()
 
     def run_forever(self) -> None:
-        before = CURRENT_WORKFLOW_SCOPE.set(None)  # the loop itself reads the real `time`
-        try:
+        with CURRENT_WORKFLOW_SCOPE.set(None):  # the loop itself reads the real `time`
             super().run_forever()
-        finally:
-            CURRENT_WORKFLOW_SCOPE.reset(before)
 
     def run_until_complete(self, future: Any) -> Any:
         with _interruptible():
@@ -183,9 +180,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         if not self._precreated_tasks:
             for each in _arguments_of_as_completed(sys._getframe(1), coro):
                 self._precreated_tasks[each] = self._spawn(parent, each, {})
-        return (
-            self._precreated_tasks.pop(coro) if coro in self._precreated_tasks else self._spawn(parent, coro, options)
-        )
+        return self._precreated_tasks.pop(coro, None) or self._spawn(parent, coro, options)
 
     def _spawn(self, parent: Branch, coro: Any, options: dict[str, Any]) -> asyncio.Task[Any]:
         is_main = not self.is_running() and self._branch not in self._branches.values()
@@ -513,7 +508,10 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         if is_live and not self._after_delivery_callbacks:
             for _ in range(len(self._after_replay_callbacks)):
                 start, key = each = self._after_replay_callbacks.popleft()
-                self._after_replay_callbacks.append(each) if key in run.gate.held else start()
+                if key in run.gate.held:
+                    self._after_replay_callbacks.append(each)
+                else:
+                    start()
         if self._deliverable_waiters and seq < horizon and self._deliverable_waiters[0][2].is_ready():
             self.last_timeout_key = ""
             self._wake()
@@ -632,9 +630,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         return awaited in self._long_sleeps or _waiting_frame(task) in STEP_WAITS or _waits_for_tasks(task)
 
     def _abort(self) -> None:
-        """Raise `StopExecution` in each task that waits for the history, and cancel those that wait for anything
-        else.
-        """
+        """Raise `StopExecution` in each task that waits for the history, and then cancel the others."""
         if waiting := [future for future in self._keys_by_future if not future.done()]:
             for future in waiting:
                 future.set_exception(StopExecution(None))
@@ -666,9 +662,8 @@ def _waits_for_tasks(task: asyncio.Task[Any]) -> bool:
 def _arguments_of_as_completed(frame: FrameType | None, coro: Any) -> list[Coroutine[Any, Any, Any]]:
     """Return the coroutines passed to `asyncio.as_completed` in the caller's order, not asyncio's set order."""
     while frame is not None and frame.f_globals.get("__name__") == "asyncio.tasks":
-        if frame.f_code.co_name in ("as_completed", "__init__"):
-            given = frame.f_locals.get("fs", frame.f_locals.get("aws", ()))
-            coroutines = dict.fromkeys(each for each in given if asyncio.iscoroutine(each))
+        if frame.f_code.co_name == "__init__":  # of the iterator that it returns
+            coroutines = dict.fromkeys(each for each in frame.f_locals.get("aws", ()) if asyncio.iscoroutine(each))
             return [*coroutines] if coro in coroutines else []
         frame = frame.f_back
     return []

@@ -44,6 +44,7 @@ from rayraft.workflows.engine.history import (
     History,
     HistoryEntry,
 )
+from rayraft.workflows.engine.progress import ProgressReporter
 from rayraft.workflows.engine.recording import EFFECT, STEP, WAIT, Recorder
 from rayraft.workflows.engine.replay_gate import POLL_SECONDS, ReplayGate
 from rayraft.workflows.engine.rules import OWNED_CHILDREN
@@ -123,6 +124,7 @@ class RunExecution(Holding):
         self._marked_wait = ""
         self.implicit_inputs = ImplicitStepInputs()
         self.host = RunHost()
+        self.reporter = ProgressReporter()
         self.recorder, self.suspender, self.cancellation = Recorder(self), Suspender(self), Cancellation(self, cancel)
         self.holdings, self.command_keys = RunHoldings(self, mailbox), CommandKeys(self)
         self.stop_exception: StopExecution | None = None
@@ -145,10 +147,6 @@ class RunExecution(Holding):
     def unread_message_keys(self) -> list[str]:
         """Return those in the history. Only an `Inbox` adds any, so most runs need none."""
         return self.inbox.unread_keys if self._inbox or self.history.loaded_size else []
-
-    def begin(self, host: RunHost, classes: Classes | None) -> None:
-        """Bind the run to the thread that is about to execute it."""
-        self.host, self.classes = host, classes or self.classes
 
     def load(self) -> bytes:
         """Fetch the history if necessary, and return the stored code."""
@@ -340,23 +338,18 @@ class RunExecution(Holding):
         else:
             key = branch.next_decision_key()
         entry = history.entries.get(key)
-        is_unchecked = (
-            entry and (not checks_arguments or entry.flags & FLAG_SKIP_ARGUMENT_CHECK) and entry.is_call_to(name)
-        )
-        if entry is not None and entry.hash != hashed.hash and not is_unchecked:
-            difference = " on an object with different attributes" if is_step else " with different arguments"
-            where = difference if receiver.by_content and entry.call == text else ""
-            raise self.halt_on_mismatch(entry, f"calls {text}{where} there")
+        if entry is not None and entry.hash != hashed.hash:
+            ignores_arguments = not checks_arguments or entry.flags & FLAG_SKIP_ARGUMENT_CHECK
+            if not (ignores_arguments and entry.is_call_to(name)):
+                difference = " on an object with different attributes" if is_step else " with different arguments"
+                where = difference if receiver.by_content and entry.call == text else ""
+                raise self.halt_on_mismatch(entry, f"calls {text}{where} there")
         if history.unreplayed_keys:
             history.unreplayed_keys.pop(key, None)
             history.unreplayed_keys.pop(WAIT_PREFIX + key, None)
             history.unreplayed_keys.pop(BACKOFF + key, None)
-        if (
-            entry is None
-            and branch is not scope
-            and branch.owner_thread_or_task is not None
-            and history.unreplayed_keys
-        ):
+        is_new_thread = branch is not scope and branch.owner_thread_or_task is not None
+        if entry is None and is_new_thread and history.unreplayed_keys:
             self._await_other_threads(scope, name, text)
         if entry is None and history.size >= HISTORY_WARNING_BYTES:
             self._check_history_size(text)
@@ -414,7 +407,8 @@ class RunExecution(Holding):
         entries = self.history.entries
         first_steps = re.compile(rf"{re.escape(parent.path)}/{THREAD_BRANCH_PREFIX}[^/]*:1")
         keys = [key for key in [*self.history.unreplayed_keys] if first_steps.fullmatch(key)]
-        keys, left, deadline = [key for key in keys if entries[key].call.startswith(f"{name}(")], 0, 0.0
+        keys = [key for key in keys if entries[key].call.startswith(f"{name}(")]
+        left, deadline = 0, 0.0  # the wait starts again whenever another of those threads arrives
         while keys := [key for key in keys if key in self.history.unreplayed_keys]:
             if len(keys) != left:
                 left, deadline = len(keys), time.monotonic() + THREAD_WAIT_SECONDS
@@ -510,14 +504,9 @@ class RunExecution(Holding):
 
     def wait_markers(self) -> list[HistoryEntry]:
         """Return an entry that shows `rayraft.patched` how far the run has come, if its latest wait has left none."""
-        key = next(
-            (
-                key
-                for key, wait in reversed([*self.suspender.waits.items()])
-                if wait.awaits_message or wait.runs or key in wait.requests
-            ),
-            "",
-        )
+        waits = [*self.suspender.waits.items()]
+        leave_no_entry = (key for key, wait in waits[::-1] if wait.awaits_message or wait.runs or key in wait.requests)
+        key = next(leave_no_entry, "")
         is_marked = key in ("", self._marked_wait) or WAIT_PREFIX + key in self.history.entries
         if is_marked or not self.history.rules.marks_waits or self.gate.unreplayed:
             return []

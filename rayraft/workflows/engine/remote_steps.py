@@ -34,8 +34,7 @@ register_trampoline(__name__)  # the function that `call_here` calls may be a ha
 @entry_point
 def call_here(function: Callable[..., Any], args: Any, kwargs: Any, scope: Branch | ThisStep) -> Any:
     """Call a function or a coroutine function in this thread, as a run or as a step. Return its result."""
-    before = CURRENT_WORKFLOW_SCOPE.set(scope)
-    try:
+    with CURRENT_WORKFLOW_SCOPE.set(scope):
         result = function(*args, **kwargs)
         if type(result) in PLAIN_TYPES or not inspect.isawaitable(result):
             return result
@@ -44,8 +43,6 @@ def call_here(function: Callable[..., Any], args: Any, kwargs: Any, scope: Branc
         # A loop is already running, as in a notebook cell.
         CURRENT_WORKFLOW_SCOPE.set(scope if isinstance(scope, ThisStep) else scope.release_to_next_thread())
         return run_in_thread(lambda: asyncio.run(_await_result(result))).with_timeout(None).result()
-    finally:
-        CURRENT_WORKFLOW_SCOPE.reset(before)
 
 
 async def _await_result(awaitable: Awaitable[Any]) -> Any:
@@ -120,11 +117,8 @@ class RemoteCall(NamedTuple):
             with self.classes.active():
                 values = {id(result): unpack(data) for result, data in stored.items()}
             args, kwargs = self.arguments
-            arguments = (
-                [values.get(id(each), each) for each in args],
-                {k: values.get(id(v), v) for k, v in kwargs.items()},
-            )
-            return self._replace(arguments=arguments)
+            args = [values.get(id(each), each) for each in args]
+            return self._replace(arguments=(args, {name: values.get(id(each), each) for name, each in kwargs.items()}))
         return self._replace(externals=[stored[x] if isinstance(x, StepResult) else x for x in self.externals])
 
     def outcome(self, data: bytes, trace: str) -> Outcome:
@@ -136,12 +130,8 @@ class RemoteCall(NamedTuple):
 
 
 def _box(argument: Any) -> Any:
-    return (
-        Boxed(argument)
-        if workflow_runtime.backend.reference_types
-        and isinstance(argument, workflow_runtime.backend.reference_types[0])
-        else argument
-    )
+    is_object_reference = isinstance(argument, workflow_runtime.backend.reference_types[:1])
+    return Boxed(argument) if is_object_reference else argument
 
 
 @lru_cache(maxsize=8)
@@ -190,11 +180,8 @@ def _load_function(data: bytes, modules: str) -> tuple[Callable[..., Any], Class
     classes = Classes()
     function = classes.load_code(data)
     cells = getattr(function, "__closure__", None) or ()
-    return (
-        None
-        if any(not callable(cloudpickle_private.get_cell_contents(cell)) for cell in cells)
-        else (function, classes)
-    )
+    captures_variables = not all(callable(cloudpickle_private.get_cell_contents(cell)) for cell in cells)
+    return None if captures_variables else (function, classes)
 
 
 def perform(

@@ -4,34 +4,22 @@ import threading
 import time
 from asyncio import _get_running_loop as running_loop
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 from rayraft.client.waiting import WaitableFuture
-from rayraft.coordination.workflow_scope import StopExecution
 from rayraft.machine.coordination.runs import QUERY
 from rayraft.workflows.engine.activity import ActiveBranches
 from rayraft.workflows.engine.branch import THREAD_BRANCH_PREFIX, Branch
 from rayraft.workflows.engine.history import DROPPED_STEP_PREFIX, History, HistoryEntry
 
 if TYPE_CHECKING:
-    from rayraft.workflows.engine.execution import HistorySlot
+    from rayraft.workflows.engine.execution import HistorySlot, RunExecution
 
 POLL_SECONDS: Final = 0.005
 # These apply only while threads or unrecorded awaits may still advance the replay. Otherwise a stall is certain.
 STALL_SECONDS = 2.0  # without progress, before a replay tries to fill a gap that a retry has left
 MISMATCH_SECONDS = 30.0  # without progress, before it halts
 BUSY_THREAD_FACTOR: Final = 20  # extends that while an ``asyncio.to_thread`` call is being repeated
-
-
-class GatedRun(Protocol):
-    """What a `ReplayGate` needs of its `RunExecution`."""
-
-    stop_exception: StopExecution | None
-
-    def has_running_calls(self) -> bool: ...
-    def raise_if_stopped(self) -> None: ...
-    def stop_execution(self) -> StopExecution: ...
-    def stop_stalled_replay(self, entry: HistoryEntry, problem: str) -> StopExecution: ...
 
 
 class ReplayGate:
@@ -42,7 +30,7 @@ class ReplayGate:
        call, or the unreplayed steps belong to concurrent branches that wait for it. Any other stall halts the run.
     """
 
-    def __init__(self, history: History, branches: ActiveBranches, run: GatedRun) -> None:
+    def __init__(self, history: History, branches: ActiveBranches, run: RunExecution) -> None:
         self._history, self._branches, self._run = history, branches, run
         entries = () if history.has_legacy_keys else map(history.entries.__getitem__, history.unreplayed_keys)
         self.unreplayed = {entry.key: entry for entry in entries if entry.is_step and entry.succeeded}

@@ -2,15 +2,15 @@
 
 import asyncio
 import heapq
-import time
 import zlib
 from asyncio import _get_running_loop as running_loop
 from collections.abc import Callable, Coroutine, Generator, Iterator, Sequence
 from concurrent import futures
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from rayraft.client.unretrieved import ErrorTracker
-from rayraft.client.waiting import WaitableFuture
+from rayraft.client.waiting import FOREVER_SECONDS, Timeouts, WaitableFuture
 from rayraft.coordination.primitive import check_timeout
 from rayraft.errors import BadCall, Unreadable
 from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
@@ -22,7 +22,7 @@ from rayraft.workflows.outcomes import Outcome, read_spilled
 if TYPE_CHECKING:
     from rayraft.workflows.engine.execution import HistorySlot, RunExecution
 
-FOREVER = 1e9  # seconds
+type Waits = Iterator[tuple[float | None, TimeoutError]]  # for each step: the seconds left, and the error after them
 
 
 class StepResult:
@@ -50,9 +50,7 @@ class StepResult:
     @normalize_arguments
     def result(self, timeout: Duration | None = None) -> Any:
         """Return the step's result or raise its exception. Raise TimeoutError after ``timeout`` seconds."""
-        if not workflow_runtime.backend.wait_for_remote_steps(
-            self.arrival.wait_done, FOREVER if (limit := check_timeout(timeout)) is None else limit
-        ):
+        if not _wait_for_steps(self.arrival, check_timeout(timeout)):
             raise self._timeout(to_seconds(timeout))
         self.mark_awaited()
         return self.arrival.result().get()
@@ -64,6 +62,10 @@ class StepResult:
     def done(self) -> bool:
         """Return whether the step has finished."""
         return self.arrival.done()
+
+    def completion(self) -> WaitableFuture:
+        """Return a future that is done once the step has finished. A history does not record waits for it."""
+        return self.arrival
 
     async def stored(self) -> Outcome:
         """Wait for the step in the background loop, and return its outcome with the serialized data."""
@@ -96,16 +98,17 @@ class RecordedResult(StepResult):
     def is_recorded(self) -> bool:
         return self.key in self.run.history.entries
 
+    def completion(self) -> WaitableFuture:
+        return self.run.history.commit_future(self.key)
+
     def mark_awaited(self) -> None:
         self.run.steps.unawaited.pop(self, None)
 
     def _branch(self) -> Branch | None:
         scope = CURRENT_WORKFLOW_SCOPE.get()
-        return (
-            self.run.branches.current(scope, self.key.encode)
-            if isinstance(scope, Branch) and scope.run is self.run
-            else None
-        )
+        if isinstance(scope, Branch) and scope.run is self.run:
+            return self.run.branches.current(scope, self.key.encode)
+        return None
 
     @normalize_arguments
     def result(self, timeout: Duration | None = None) -> Any:
@@ -113,9 +116,7 @@ class RecordedResult(StepResult):
         limit, branch = check_timeout(timeout), self._branch()
         error = None if limit is None else self._timeout(limit)
         if branch is None:
-            is_done = workflow_runtime.backend.wait_for_remote_steps(
-                self.run.history.commit_future(self.key).wait_done, FOREVER if limit is None else limit
-            )
+            is_done = _wait_for_steps(self.completion(), limit)
         else:
             is_done = not self.run.wait_with_recorded_timeout(branch, self.is_recorded, limit, error, self.key)
         if not is_done and error is not None:
@@ -134,15 +135,12 @@ class RecordedResult(StepResult):
         return self.deliver(branch).get()
 
     def done(self) -> bool:
-        branch = self._branch()
-        return (
-            self.is_recorded()
-            if branch is None
-            else not self.run.wait_with_recorded_timeout(branch, self.is_recorded, 0.0)
-        )
+        if (branch := self._branch()) is None:
+            return self.is_recorded()
+        return not self.run.wait_with_recorded_timeout(branch, self.is_recorded, 0.0)
 
     async def stored(self) -> Outcome:
-        await self.run.history.commit_future(self.key)
+        await self.completion()
         entry = self._entry()
         return Outcome(None, None if entry.succeeded else load_outcome(self.run, entry).error, entry.data)
 
@@ -194,43 +192,41 @@ def load_outcome(run: RunExecution, entry: HistoryEntry, loads: Callable[[bytes]
 
 def completion_order(results: Sequence[StepResult], timeout: float | None) -> Iterator[int]:
     """Yield the positions of steps as they finish. Raise TimeoutError after ``timeout`` seconds in total."""
-    deadline = None if timeout is None else time.monotonic() + timeout
     recorded = [each for each in results if isinstance(each, RecordedResult)]
     branch = recorded[0]._branch() if recorded and len(recorded) == len(results) else None
-    positions = _in_finish_order(results) if branch is None else _in_recorded_order(branch, recorded)
-    next(positions)
-    try:
-        for left in range(len(results), 0, -1):
-            error = TimeoutError(f"{left} of {len(results)} steps did not finish within {timeout} s")
-            position = positions.send((None if deadline is None else max(0.0, deadline - time.monotonic()), error))
-            if position is None:
-                raise error
-            yield position
-    finally:
-        positions.close()
+    waits = _waits(len(results), timeout)
+    yield from _in_finish_order(results, waits) if branch is None else _in_recorded_order(branch, recorded, waits)
 
 
-def _in_finish_order(results: Sequence[StepResult]) -> Generator[int | None, Any]:
+def _waits(count: int, timeout: float | None) -> Waits:
+    limits = Timeouts(timeout, FOREVER_SECONDS)
+    for left in range(count, 0, -1):
+        yield limits.seconds_left, TimeoutError(f"{left} of {count} steps did not finish within {timeout} s")
+
+
+def _in_finish_order(results: Sequence[StepResult], waits: Waits) -> Iterator[int]:
     finished: list[int] = []
-    wakeup = [WaitableFuture()]
+    wakeup = WaitableFuture()
 
     def on_done(at: int, _: futures.Future[Any]) -> None:
         finished.append(at)
-        wakeup[0].resolve(None)
+        wakeup.resolve(None)
 
     for at, each in enumerate(results):
-        arrival = each.run.history.commit_future(each.key) if isinstance(each, RecordedResult) else each.arrival
-        arrival.add_done_callback(lambda future, at=at: on_done(at, future))  # type: ignore[misc]
-    limit, _ = yield None
-    for count in range(len(results)):
-        wakeup[0] = WaitableFuture()
-        is_done = len(finished) > count or workflow_runtime.backend.wait_for_remote_steps(
-            wakeup[0].wait_done, FOREVER if limit is None else limit
-        )
-        limit, _ = yield finished[count] if is_done else None
+        each.completion().add_done_callback(partial(on_done, at))
+    for count, (limit, error) in enumerate(waits):
+        wakeup = WaitableFuture()
+        if len(finished) <= count and not _wait_for_steps(wakeup, limit):
+            raise error
+        yield finished[count]
 
 
-def _in_recorded_order(branch: Branch, results: Sequence[RecordedResult]) -> Generator[int | None, Any]:
+def _wait_for_steps(future: WaitableFuture, limit: float | None) -> bool:
+    """Wait outside a workflow function, and return whether the future is done."""
+    return workflow_runtime.backend.wait_for_remote_steps(future.wait_done, FOREVER_SECONDS if limit is None else limit)
+
+
+def _in_recorded_order(branch: Branch, results: Sequence[RecordedResult], waits: Waits) -> Iterator[int]:
     """Yield the indexes of steps in the order in which the history recorded their outcomes."""
     history, finished = branch.run.history, list[tuple[int, int]]()
     positions: dict[str, list[int]] = {}
@@ -251,15 +247,16 @@ def _in_recorded_order(branch: Branch, results: Sequence[RecordedResult]) -> Gen
             on_entry(history.entries.get(each.key))
         history.listeners.append(on_entry)
     try:
-        limit, error = yield None
-        while not branch.run.wait_with_recorded_timeout(branch, is_ready, limit, error):
+        until = None
+        for limit, error in waits:
+            if limit is not None and until is not None:
+                limit = min(limit, max(0.0, until - branch.run.backend.now()))
+            if branch.run.wait_with_recorded_timeout(branch, is_ready, limit, error):
+                raise error
             with history.lock:
                 at = heapq.heappop(finished)[1]
             until = branch.last_deadline  # on replay, earlier than the caller's deadline
-            limit, error = yield at
-            if until is not None:
-                limit = min(limit, max(0.0, until - branch.run.backend.now()))
-        yield None
+            yield at
     finally:
         with history.lock:
             history.listeners.remove(on_entry)

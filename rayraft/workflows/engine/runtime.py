@@ -7,13 +7,11 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
-from weakref import WeakKeyDictionary
 
 from rayraft.client.handle import Handle, group_of
 from rayraft.util.lazy import load_if_ray_is_imported
 from rayraft.util.per_process import PerProcess, per_process_lock, reset_after_fork
 from rayraft.workflows.engine.backend import WorkflowBackend
-from rayraft.workflows.engine.progress import ProgressReporter
 
 if TYPE_CHECKING:
     from rayraft.workflows.engine.execution import RunExecution
@@ -29,7 +27,6 @@ class WorkflowRuntime:
         self._backend = WorkflowBackend()
         self._lock = per_process_lock()
         self._is_reporting = False
-        self._reporters = WeakKeyDictionary[Any, ProgressReporter]()  # by run, from its first report
         reset_after_fork(self, WorkflowRuntime._forget_runs)
 
     def _forget_runs(self) -> None:
@@ -53,9 +50,6 @@ class WorkflowRuntime:
         if begins:
             self.submit(self._report_periodically())
 
-    def unregister_run(self, run: RunExecution) -> None:
-        self.runs.discard(run)
-
     async def _report_periodically(self) -> None:
         while True:
             await asyncio.sleep(LONG_STEP_SECONDS)
@@ -68,22 +62,17 @@ class WorkflowRuntime:
             del runs  # or a finished run would stay in memory until the next report
 
     async def _report(self, run: RunExecution) -> None:
-        reporter = self._reporter_of(run)
         try:
-            if (reply := reporter.report(run, LONG_STEP_SECONDS)) is not None:
+            if (reply := run.reporter.report(run, LONG_STEP_SECONDS)) is not None:
                 await reply
         except Exception:  # the group is unavailable
-            reporter.resend()
+            run.reporter.resend()
 
     def report_attempts(self, run: RunExecution) -> None:
         """Report a run's latest attempts now. The coordinator ignores reports once the run is released."""
         with suppress(Exception):  # the group is unavailable
-            if (reply := self._reporter_of(run).report(run, LONG_STEP_SECONDS)) is not None:
+            if (reply := run.reporter.report(run, LONG_STEP_SECONDS)) is not None:
                 reply.result()
-
-    def _reporter_of(self, run: RunExecution) -> ProgressReporter:
-        with self._lock():
-            return self._reporters.get(run) or self._reporters.setdefault(run, ProgressReporter())
 
     def call_soon(self, callback: Callable[[], Any]) -> None:
         """Call a function in the background loop, outside the scope of any run."""

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Iterable
 from contextlib import nullcontext, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from rayraft.client.waiting import SyncOrAsync, Waitable, WaitGenerator, run_in_thread, wait_async
 from rayraft.client.waiting import wait as take_steps
@@ -48,8 +48,6 @@ from rayraft.workflows.values.mutations import ArgumentMutationTracker, Unreplay
 
 if TYPE_CHECKING:
     from rayraft.workflows.steps import StepFunction
-
-NO_MUTATION_TRACKING: Final = nullcontext()
 
 
 def history_entry_for_outcome(
@@ -113,9 +111,8 @@ class InlineStepCall:
         """Return the history entry for a new outcome, including the step's changes to its arguments."""
         watch, self._outcome = self._mutation_tracker, outcome
         patches: list[Patch] | str = watch.changes() if watch is not None else []
-        self._history_entry_flags |= (
-            FLAG_SKIP_ARGUMENT_CHECK if patches and watch is not None and watch.is_shared else 0
-        )
+        if patches and watch is not None and watch.is_shared:
+            self._history_entry_flags |= FLAG_SKIP_ARGUMENT_CHECK
         if watch is not None and (patches or outcome.error is None):
             try:
                 return self._entry_with(watch, outcome, patches)
@@ -185,11 +182,8 @@ class InlineStepCall:
         if claim.entry is None:
             if run.gate.held:
                 run.gate.block(claim)
-            with (
-                NO_MUTATION_TRACKING
-                if self._mutation_tracker is None
-                else run.implicit_inputs.link_mutation_tracker(self._mutation_tracker)
-            ):
+            tracker = self._mutation_tracker
+            with nullcontext() if tracker is None else run.implicit_inputs.link_mutation_tracker(tracker):
                 entry = self._make_history_entry(take_steps(self._attempts()))
             run.recorder.record(entry)
         return self._deliver_outcome(claim.branch).get()
@@ -289,23 +283,19 @@ class InlineStepCall:
         task, timeout, expired = asyncio.current_task(), self._step.timeout, []
         assert task is not None
         timer = timeout and asyncio.get_running_loop().call_later(timeout, lambda: expired.append(task.cancel()))
-        before = CURRENT_WORKFLOW_SCOPE.set(this)
         try:
-            result = self._step.function(*self._args, **self._kwargs)
-            return Outcome(await result if inspect.isawaitable(result) else result)
+            with CURRENT_WORKFLOW_SCOPE.set(this):
+                result = self._step.function(*self._args, **self._kwargs)
+                return Outcome(await result if inspect.isawaitable(result) else result)
         except StopExecution:
             raise
         except BaseException as error:
-            if (
-                not expired
-                or not isinstance(error, asyncio.CancelledError)
-                or self._history_entry_flags & FLAG_CANCELLED_DURING_STEP
-            ):
+            has_timed_out = expired and isinstance(error, asyncio.CancelledError)
+            if not has_timed_out or self._history_entry_flags & FLAG_CANCELLED_DURING_STEP:
                 return Outcome(error=error)
-            getattr(task, "uncancel", lambda: None)()
+            task.uncancel()
             return Outcome(error=timed_out(this, timeout))
         finally:
-            CURRENT_WORKFLOW_SCOPE.reset(before)
             if timer:
                 timer.cancel()
 
@@ -354,12 +344,8 @@ class _AsyncStepTask:
             return
         if self._task is None:  # the step never started
             call._mutation_tracker = None
-        if (
-            self._loop is not None
-            and call._history_entry_flags & FLAG_CONCURRENT_MUTATIONS
-            and call._mutation_tracker is not None
-            and call._mutation_tracker.changes()
-        ):
+        tracker, is_concurrent = call._mutation_tracker, call._history_entry_flags & FLAG_CONCURRENT_MUTATIONS
+        if self._loop is not None and is_concurrent and tracker is not None and tracker.changes():
             # Other tasks may change the same objects, so the entry must capture their state at delivery time.
             self._loop.call_after_delivery(lambda: run.recorder.record(call._make_history_entry(outcome)) and None)
         else:

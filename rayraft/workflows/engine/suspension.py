@@ -58,14 +58,11 @@ class Suspender:
             or not self._run.history.is_settled
             or (self._run.holdings.needs_process and not is_deadlocked)
             or (pause.awaits_message and self._run.inbox.holds_unread)  # it would be resumed at once
-        )
-        if (
-            is_busy
-            or len(self._run.recorder.operations) > len(self.waits)
+            or len(self._run.recorder.operations) > len(self.waits)  # spares the next comparison
             or {*self._run.recorder.operations} - {*self.waits}
-        ):
-            return max(grace_period, 0.01)
-        if pause.until is not None and pause.until - self._run.backend.now() <= grace_period:
+        )
+        ends_soon = pause.until is not None and pause.until - self._run.backend.now() <= grace_period
+        if is_busy or ends_soon:
             return max(grace_period, 0.01)
         return idle_since + grace_period - time.monotonic() if pause.awaits_message or pause.requests else 0.0
 
@@ -81,8 +78,7 @@ class Suspender:
         if place := self._run.holdings.deadlocked_lock():
             return self._run.holdings.halt_on_deadlock(place)
         pause, deadlines, last_seq = self._next_suspension(), {**self.timer_deadlines}, self._run.history.last_seq
-        extra: list[object] = [bool(self._run.cancellation.reason)]
-        extra += [pause.runs, pause.requests] if pause.requests else [pause.runs] if pause.runs else []
+        knows_cancel = bool(self._run.cancellation.reason)
         markers = self._run.wait_markers()
 
         def then() -> WaitGenerator[None]:
@@ -96,8 +92,7 @@ class Suspender:
             for marker in markers:
                 yield from self._run.recorder.commit(self._run.history.assign_seq(marker), None)
             until = 0.0 if is_due else pause.until
-            yield from self._run.recorder.send(
-                self._run.coordinator.pause_run, until, pause.awaits_message, self._run.backend.now(), *extra
-            )
+            args = until, pause.awaits_message, self._run.backend.now(), knows_cancel, pause.runs, pause.requests
+            yield from self._run.recorder.send(self._run.coordinator.pause_run, *args)
 
         return self._run.stop_execution(then())

@@ -66,13 +66,14 @@ def acquire_run(
 ) -> WaitGenerator[Any]:
     """Acquire a run and return it. Return False if it is over, a rejection, or None after ``limit`` seconds."""
 
-    def make(ticket: str, answer: Any) -> Any:
-        return RunExecution(Mailbox.for_handle(group), ticket, *answer) if isinstance(answer, (list, tuple)) else answer
-
-    now = backend_for(group).clock_report()
+    now, make = backend_for(group).clock_report(), partial(_as_execution, group)
     return (
         yield from request(group, command, RUNS, limit, name, now, *extra_args, make=make, suffix=RECORDING, **options)
     )
+
+
+def _as_execution(group: Handle, ticket: str, answer: Any) -> Any:
+    return RunExecution(Mailbox.for_handle(group), ticket, *answer) if isinstance(answer, (list, tuple)) else answer
 
 
 def take_run_from_shared_pool(group: Handle, limit: float | None, ticket: str = "") -> RunExecution | None:
@@ -80,26 +81,19 @@ def take_run_from_shared_pool(group: Handle, limit: float | None, ticket: str = 
 
     Given another worker's ``ticket``, take over that worker's run.
     """
-    return _taken_by_worker(acquire_run(group, ticket, limit, command="adopt_run" if ticket else "join_run"))
+    return take_steps(acquire_run(group, ticket, limit, command="adopt_run" if ticket else "join_run")) or None
 
 
 def take_run_from_pool(group: Handle, limit: float, pool: str, generation: int) -> RunExecution | None:
     """Return a worker pool's next run, or None if the pool is closed or has none within ``limit`` seconds."""
-    return _taken_by_worker(acquire_run(group, pool, limit, generation, command="serve_pool"))
+    return take_steps(acquire_run(group, pool, limit, generation, command="serve_pool")) or None
 
 
 def take_queued_runs(group: Handle, count: int, pool: str, generation: int) -> list[RunExecution]:
     """Take up to ``count`` queued runs from a worker pool with a single command."""
 
-    def make(ticket: str, answer: Any) -> RunExecution:
-        return RunExecution(Mailbox.for_handle(group), ticket, *answer)
-
+    make = partial(_as_execution, group)
     return request_many(group, "take_runs", count, pool, generation, make=make, suffix=RECORDING)
-
-
-def _taken_by_worker(joining: WaitGenerator[Any]) -> RunExecution | None:
-    run: RunExecution | None = take_steps(joining) or None
-    return run
 
 
 def execute_run(
@@ -109,7 +103,8 @@ def execute_run(
 
     Raise FlowStopped if the workflow does not match its history. Exceptions from signal handlers propagate.
     """
-    run.begin(RunHost(on_worker, RELEASE_WORKER_SLOT.get(), sys.exc_info()[1], _await_children), classes)
+    run.host = RunHost(on_worker, RELEASE_WORKER_SLOT.get(), sys.exc_info()[1], _await_children)
+    run.classes = classes or run.classes
     try:
         workflow_runtime.register_run(run)
         with run.classes.active():
@@ -125,7 +120,7 @@ def execute_run(
                 take_steps(run.stop_exception.after_unwind or (_ for _ in ()))
             return None
     finally:
-        workflow_runtime.unregister_run(run)
+        workflow_runtime.runs.discard(run)
         run.abandon()
         run.holdings.close()
 
@@ -141,15 +136,13 @@ def _execute(run: RunExecution, call: Call | None) -> Outcome:
             outcome = Outcome(call_here(function, args, kwargs, run.branches.root))
     except BaseException as error:
         outcome = Outcome(error=error)
-    before = CURRENT_WORKFLOW_SCOPE.set(run.branches.root)
     try:
-        return _join_steps(run, outcome)
+        with CURRENT_WORKFLOW_SCOPE.set(run.branches.root):
+            return _join_steps(run, outcome)
     except BaseException as error:
         if run.is_crash(error):
             run.stop_as_crashed(error)
         return Outcome(error=error)
-    finally:
-        CURRENT_WORKFLOW_SCOPE.reset(before)
 
 
 def _load_run_code(run: RunExecution, call: Call | None) -> Call:
@@ -193,14 +186,12 @@ def _join_steps(run: RunExecution, outcome: Outcome) -> Outcome:
             _join_threads(run)
             for call in [*run.steps.receiving]:
                 call.withdraw()
-            run.cancellation.has_returned = outcome.error is None
+            if outcome.error is None:
+                run.cancellation.note_return()
             for step in [*run.steps.unawaited]:
                 step.result()
-        skipped = (
-            entry
-            for key in run.history.unreplayed_keys
-            if (entry := run.history.entries[key]).is_step and entry.succeeded
-        )
+        unreplayed = (run.history.entries[key] for key in run.history.unreplayed_keys)
+        skipped = (entry for entry in unreplayed if entry.is_step and entry.succeeded)
         if not (run.cancellation.reason or run.history.has_legacy_keys) and (first := next(skipped, None)):
             raise run.halt_on_mismatch(first, "returns without calling it")
     if not (run.cancellation.reason or run.recorder.operations):
@@ -229,8 +220,7 @@ def _report_outcome(run: RunExecution, outcome: Outcome) -> Outcome | None:
             data = check_size(group, f"the result of {run.name!r}", pack(run.name, outcome.value, None, dumps))
         except BadCall as error:
             return _report_failure(run, error)
-        state = end_as_done(run, data)
-        run.mark_released()
+        state = _end(run, True, data, "", run.unread_message_keys(), True, None, None)
         if state is True:
             _remove_spilled_results(run)
         return outcome._replace(data=data) if state is True else None
@@ -264,16 +254,11 @@ def _report_failure(run: RunExecution, error: BaseException) -> Outcome | None:
         log.warning(note)
         text = f"{note[: MAX_ERROR // 4]}\n{text[-MAX_ERROR * 3 // 4 + 1 :]}"
     children = [name for key, name in run.children.awaited.items() if key in plan.dropped_keys]
-    args = (
-        text,
-        [*plan.dropped_keys, *run.holdings.releases.ends_to_drop(error, plan)],
-        not plan.compensation,
-        children,
-    )
+    dropped_keys = [*plan.dropped_keys, *run.holdings.releases.ends_to_drop(error, plan)]
+    args = text, dropped_keys, not plan.compensation, children
     dumps, outer = partial(run.classes.dumps, portable=True), run.host.exception_being_handled
     data, is_whole = pack_run_error(run.coordinator, run.name, stored, dumps, outer, args)
-    state = end_as_failed(run, data, args)
-    run.mark_released()
+    state = _end(run, False, data, *args, _observed_failures(run))
     # A parent that sees the error itself must not record a substitute.
     return Outcome(error=error, data=data if is_whole and stored is error else None) if state is True else None
 
@@ -318,16 +303,6 @@ def _await_children(run: RunExecution) -> None:
 # --- reporting the end of a run, and warning of what it leaves behind -------------------------------------------------
 
 
-def end_as_done(run: RunExecution, result: bytes) -> Any:
-    """Record a run's result. Return True if the coordinator accepts it."""
-    return _end(run, True, result, "", run.unread_message_keys(), True, None, None)
-
-
-def end_as_failed(run: RunExecution, error: bytes, retry_plan: tuple[Any, ...]) -> Any:
-    """Like `end_as_done`. ``retry_plan`` holds the arguments of `Coordinator.end_run` that follow the error."""
-    return _end(run, False, error, *retry_plan, _observed_failures(run))
-
-
 def _observed_failures(run: RunExecution) -> list[str] | None:
     """Return the runs whose failure the workflow has seen, or None if it has not replayed enough to tell."""
     entries = run.history.entries
@@ -338,7 +313,9 @@ def _observed_failures(run: RunExecution) -> list[str] | None:
 
 
 def _end(run: RunExecution, succeeded: bool, *args: Any) -> Any:
+    """Record a run's outcome with `Coordinator.end_run`, and release it. Return True if the coordinator accepts it."""
     response = take_steps(run.recorder.send(run.coordinator.end_run, succeeded, *args, len(run.unread_message_keys())))
+    run.mark_released()
     if not isinstance(response, (list, tuple)):
         return response
     state, unread, orphans = response

@@ -66,8 +66,7 @@ class _ShortRepr(Repr):
     repr_bytearray = repr_bytes
 
 
-_repr = _ShortRepr()
-_repr.maxother = _repr.maxstring = 40
+_repr = _ShortRepr(maxother=40, maxstring=40)
 
 
 class CallHash(NamedTuple):
@@ -289,13 +288,10 @@ def display_value(argument: Any) -> Any:
         return argument
     if isinstance(argument, StepResult):
         return _Earlier(argument)
-    if (
-        type(argument) in (list, tuple)
-        and argument
-        and isinstance(argument[0], workflow_runtime.backend.reference_types)
-    ):
+    references = workflow_runtime.backend.reference_types
+    if type(argument) in (list, tuple) and argument and isinstance(argument[0], references):
         return [display_value(each) for each in argument]
-    return type(argument).__name__ if isinstance(argument, workflow_runtime.backend.reference_types) else argument
+    return type(argument).__name__ if isinstance(argument, references) else argument
 
 
 class _Earlier:

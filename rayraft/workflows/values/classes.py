@@ -9,9 +9,9 @@ import io
 import operator
 import pickle
 import pkgutil
-from collections.abc import Callable, Collection, Generator, Mapping
-from contextlib import contextmanager
-from functools import partial, reduce
+from collections.abc import Callable, Collection, Mapping
+from contextlib import AbstractContextManager
+from functools import partial
 from types import FunctionType, ModuleType
 from typing import Any, Final
 
@@ -39,7 +39,7 @@ _CLOUDPICKLE_CLASS_FACTORIES: Final = (cloudpickle_private.make_skeleton_class, 
 @pickled_under_stored_name
 def known_class(module: str, qualname: str, ordinal: int) -> Any:
     """Import a class that is not part of the reader's code. Stored pickles refer to this function by name."""
-    return reduce(getattr, qualname.split("."), importlib.import_module(module))
+    return operator.attrgetter(qualname)(importlib.import_module(module))
 
 
 @pickled_under_stored_name
@@ -195,14 +195,9 @@ class Classes:
             raise MissingCode("the code of its script")
         return call
 
-    @contextmanager
-    def active(self) -> Generator[None]:
-        """Use these classes for every value that this context reads from any group."""
-        before = LOADS_OVERRIDE.set(self.loads)
-        try:
-            yield
-        finally:
-            LOADS_OVERRIDE.reset(before)
+    def active(self) -> AbstractContextManager[object]:
+        """Use these classes for every value that a ``with`` block reads from any group."""
+        return LOADS_OVERRIDE.set(self.loads)
 
 
 class ClassPickler(ValuePickler):

@@ -80,11 +80,7 @@ def _private_modules(modules: Modules) -> PrivateModules:
 
 def modules_digest(data: bytes) -> str:
     """Return the hash of the `Modules` that stored code needs, or an empty string if it needs none."""
-    return (
-        data[-len(_MODULES_TRAILER) - _DIGEST_LENGTH : -len(_MODULES_TRAILER)].decode()
-        if data.endswith(_MODULES_TRAILER)
-        else ""
-    )
+    return data[_flag_offset(data) :].removesuffix(_MODULES_TRAILER).decode()
 
 
 def _flag_offset(data: bytes) -> int:

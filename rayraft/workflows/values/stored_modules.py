@@ -10,9 +10,9 @@ import sys
 import zlib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from functools import reduce
 from importlib.machinery import ModuleSpec
 from importlib.util import decode_source, module_from_spec, resolve_name
+from operator import attrgetter
 from types import CodeType, ModuleType
 from typing import Any
 
@@ -67,7 +67,7 @@ class PrivateModules:
     def resolve(self, name: str) -> Any:
         """Return the object called ``module:qualname``, like `pkgutil.resolve_name`."""
         module, _, qualname = name.partition(":")
-        return reduce(getattr, qualname.split("."), self.import_module(module))
+        return attrgetter(qualname)(self.import_module(module))
 
     def find(self, module: str, qualname: str) -> Any:
         """Return what a name refers to in one of these modules, or None."""
