@@ -1,6 +1,6 @@
 """Connect to a running object: by name inside its Ray cluster, or by URL through a gateway.
 
-Start with `connect`, below. `remote.py` builds the handle for a URL.
+Start with `connect`, below. `rayraft.gateway.handles` builds the handle for a URL.
 """
 
 from os import PathLike

@@ -14,7 +14,10 @@ from typing import Any, TypeVar
 from rayraft.durable_actors import hosting, methods
 from rayraft.durable_actors.declaration import DECLARATION_ATTRIBUTE, USAGE, Declaration, source_of_key
 from rayraft.errors import BadCall, BadConfiguration
+from rayraft.formats.stored_names import stored_module
 from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
+
+__name__ = stored_module(__name__)
 
 Class = TypeVar("Class", bound=type)
 

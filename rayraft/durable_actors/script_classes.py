@@ -11,6 +11,7 @@ from typing import Any, BinaryIO, NamedTuple
 from rayraft.durable_actors.declaration import DECLARATION_ATTRIBUTE
 from rayraft.errors import Unreadable
 from rayraft.formats.durable_methods import with_current_methods
+from rayraft.formats.stored_names import stored_module
 from rayraft.machine.code.former_names import ModuleAndName, classes_by_former_name, former_names
 from rayraft.machine.code.functions import underlying_functions, used_globals
 from rayraft.machine.code.modules import MAIN_MODULE
@@ -19,6 +20,8 @@ from rayraft.machine.pickling.bytecode import guarded_loads
 from rayraft.machine.pickling.stored_source import add_sent_sources, source_of
 from rayraft.machine.pickling.unpickling import ClassMappingUnpickler, Skeleton
 from rayraft.ray import private
+
+__name__ = stored_module(__name__)
 
 MAX_CLASS_BYTES = 256 << 10  # a larger class drags the script's data along
 _is_collecting: ContextVar[bool] = ContextVar("rayraft_is_collecting_classes", default=False)
@@ -42,7 +45,6 @@ class ScriptClasses:
         pickles: dict[str, bytes] | None = None,
         ray_ids: Mapping[str, str] | None = None,
         renamed: Mapping[str, str] = {},
-        sources: Sequence[tuple[Any, ...]] = (),
         actor_class: type = object,
     ) -> None:
         self._actor_class = actor_class  # only the script's own process needs it
@@ -50,13 +52,18 @@ class ScriptClasses:
         self._ray_ids = ray_ids  # by qualified name, which Ray does not send; None if no script has created the actor
         self._names = {ray_id: name for name, ray_id in (ray_ids or {}).items()}
         self._renamed = renamed  # qualified names, by former name with its module
-        self._sources = sources  # of the script's functions that Ray sends, which the state may come to hold
-        add_sent_sources(sources)
+        self._sources: Sequence[tuple[Any, ...]] = ()  # of the functions that Ray sends, which the state may hold later
 
     def __reduce__(self) -> tuple[Any, ...]:
+        """The sources are no argument of the constructor, because that of version 2.0.0 takes only three."""
         if self._pickles is None:
-            return ScriptClasses, _collect_script_classes(self._actor_class)
-        return ScriptClasses, (self._pickles, self._ray_ids, self._renamed, self._sources)
+            *arguments, sources = _collect_script_classes(self._actor_class)
+            return ScriptClasses, tuple(arguments), {"_sources": sources}
+        return ScriptClasses, (self._pickles, self._ray_ids, self._renamed), {"_sources": self._sources}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        self._sources = state["_sources"]
+        add_sent_sources(self._sources)
 
     def identify(self, cls: type) -> tuple[Any, ...]:
         """Return the fields of an `Identity`."""

@@ -324,8 +324,8 @@ MOVED_MEMBERS = {
     "machine.moment:after_end": "machine.api.context:on_process_exit",
     "machine.travelling:make_cached": "machine.pickling.by_value:make_cached",
     "ray.connecting:connect": "connecting:connect",
-    "ray.durable.values:load_reference": "durable_actors.references:load_reference",
-    "ray.durable.values:the_actor": "durable_actors.reducers:the_actor",
+    "ray.durable.values:load_reference": "ray.durable.references:load_reference",
+    "ray.durable.values:the_actor": "ray.durable.reducers:the_actor",
     "ray.ground:Holder": "ray.machines.storage_checks:DirectoryUser",
     "ray.hosting.handle:HostedNode": "ray.process.hosting.handle:HostedNode",
     "ray.hosting.host:Host": "ray.process.hosting.host:Host",
@@ -402,8 +402,16 @@ def members_stored_in(package: str) -> dict[str, str]:
     return {name: current[0] for (module, name), current in _CURRENT_MEMBERS.items() if module == package}
 
 
+def stored_module(module: str) -> str:
+    """Return a module's stored name, and import that, since cloudpickle pickles by value what is in no imported module.
+
+    A module that has moved since the last release assigns this to its ``__name__`` if that release may unpickle
+    anything of it. This covers methods and the module itself, to which Ray's pickle of an actor class refers.
+    """
+    return import_module(_renamed(module, _STORED_MODULES, _STORED_PACKAGES)).__name__
+
+
 def pickled_under_stored_name[Named](named: Named) -> Named:
     """Keep pickling a class or function under its stored module, because readers match that name as text."""
-    named.__module__ = _renamed(named.__module__, _STORED_MODULES, _STORED_PACKAGES)
-    import_module(named.__module__)  # cloudpickle pickles by value whatever belongs to no imported module
+    named.__module__ = stored_module(named.__module__)
     return named

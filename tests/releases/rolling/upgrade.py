@@ -194,7 +194,7 @@ def restart():
 
 def resume():
     """Let a worker of this version finish the run that a worker of the release has suspended."""
-    from rayraft.ray.workflows.actors import live_workers
+    from rayraft.workflows.on_ray.actors import live_workers
 
     # The dispatcher of the release stays while a run is suspended, and creates the next workers.
     until(lambda: not live_workers(WorkflowLoad.name), "the exit of the idle workers")
