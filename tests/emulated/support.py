@@ -30,6 +30,13 @@ def commands_of(group: Group, machine: int) -> int:
     return sum(client.startswith(f"m{machine}-") for _, client in group.books.acknowledged)
 
 
+def wait_for_commands(group: Group, count: int) -> None:
+    """Wait until ``count`` more commands are acknowledged."""
+    group.poll()
+    goal = len(group.books.acknowledged) + count
+    group.wait_until(lambda: len(group.books.acknowledged) >= goal, f"fewer than {count} commands were acknowledged")
+
+
 def assert_nothing_lost(group: Group) -> None:
     """Stop the clients. Assert that one order explains all answers, and that all replicas have each command once."""
     group.stop_stations()

@@ -4,17 +4,18 @@ import json
 import signal
 import subprocess
 import sys
+import time
 from dataclasses import replace
 from typing import Any
 
 import pytest
 
-from rayraft.lab.chaos.admin import OBJECT_NAME
+from rayraft.lab.chaos.admin import OBJECT_NAME, read_final_state
 from rayraft.lab.chaos.group import Group
 from rayraft.lab.chaos.testbed import disks
 from rayraft.lab.chaos.testbed.machines import Machines
 from tests.emulated.shared import PLAN, RAY
-from tests.emulated.support import CLIENTS
+from tests.emulated.support import CLIENTS, wait_for_commands
 from tests.light_ray import use_light_ray
 from tests.soak import Seeds
 
@@ -63,7 +64,7 @@ def test_store_gains_nodes_and_shards_and_loses_them_again(monkeypatch: pytest.M
             assert f"To roll it back, run `rayraft reshard {OBJECT_NAME} 1`" in output
 
             machines.lose_power(nodes)
-            group.wait_for_commands(30)
+            wait_for_commands(group, 30)
             machines.start_machine(nodes)
             group.wait_until(lambda: rayraft("status", "--json")["reshard"]["state"] == "done", "it does not finish")
             status = rayraft("status", "--json")
@@ -74,5 +75,6 @@ def test_store_gains_nodes_and_shards_and_loses_them_again(monkeypatch: pytest.M
             assert f"the reshard to {shards} shards finished" in rayraft("events")
             assert "has 1 voter" in rayraft("scale", "1")
             group.stop_stations()
-            verdict = group.verdict()
+            read_at = time.monotonic()
+            verdict = group.check_history(group.order(read_final_state), read_at)
     assert verdict.good, f"{verdict.history.explain()}\nlost: {verdict.lost[:5]}\ntwice: {verdict.repeated[:5]}"

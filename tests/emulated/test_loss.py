@@ -12,7 +12,7 @@ from rayraft.lab.chaos.group import Group
 from rayraft.lab.chaos.records import NodeObservation
 from rayraft.lab.chaos.testbed import disks
 from rayraft.lab.chaos.testbed.machines import HEAD, BedError, Direction, Machines, wait_for
-from tests.emulated.support import CLIENTS, assert_nothing_lost, hears, leader_on_a_worker
+from tests.emulated.support import CLIENTS, assert_nothing_lost, hears, leader_on_a_worker, wait_for_commands
 
 pytest_plugins = ["tests.emulated.shared"]
 
@@ -67,7 +67,7 @@ def crash_the_machine_of_the_head_and_the_leader(group: Group, old: NodeObservat
 
 def assert_others_serve(group: Group, old: NodeObservation) -> None:
     assert group.wait_for_leader([home for home in group.homes if home != old.machine]).term > old.term
-    group.wait_for_commands(30)
+    wait_for_commands(group, 30)
 
 
 def assert_resumes(group: Group, old: NodeObservation) -> None:

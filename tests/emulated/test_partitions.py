@@ -4,7 +4,7 @@ import pytest
 
 from rayraft.lab.chaos.group import Group
 from rayraft.lab.chaos.records import NodeObservation
-from tests.emulated.support import CLIENTS, assert_nothing_lost, commands_of, leader_on_a_worker
+from tests.emulated.support import CLIENTS, assert_nothing_lost, commands_of, leader_on_a_worker, wait_for_commands
 
 pytest_plugins = ["tests.emulated.shared"]
 pytestmark = pytest.mark.cluster
@@ -30,7 +30,7 @@ def assert_replaced(group: Group, old: NodeObservation) -> None:
     others = [home for home in group.homes if home != old.machine]
     new = group.wait_for_leader(others)
     assert new.term > old.term
-    group.wait_for_commands(100)
+    wait_for_commands(group, 100)
     before = commands_of(group, old.machine)
     assert set(wait_for_refusals(group, old.machine, old)) == {"CommandTimeout"}
     assert commands_of(group, old.machine) == before, "the minority serves nobody"
@@ -49,7 +49,7 @@ def assert_back(group: Group, old: NodeObservation) -> None:
 def test_isolated_leader_is_replaced_and_rejoins_after_healing(group: Group) -> None:
     group.start_stations(CLIENTS)
     group.wait_until_whole()
-    group.wait_for_commands(50)
+    wait_for_commands(group, 50)
     old = leader_on_a_worker(group)
     group.machines.isolate(old.machine)
     assert_replaced(group, old)

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from rayraft.gateway.url import DEFAULT_PORT
-from rayraft.lab.chaos.admin import OBJECT_NAME, read_final_state, start_gateway, start_group, transfer_leadership
+from rayraft.lab.chaos.admin import OBJECT_NAME, start_gateway, start_group, transfer_leadership
 from rayraft.lab.chaos.records import (
     JournalReader,
     NodeObservation,
@@ -250,12 +250,6 @@ class Group:
         disk = self.machines.machines[seen.machine].disk
         return (disk if self.shards is None else disk / f"{SHARD_DIRECTORY_PREFIX}{seen.group}") / f"node-{seen.node}"
 
-    def wait_for_commands(self, count: int) -> None:
-        """Wait until ``count`` more commands are acknowledged."""
-        self.poll()
-        goal = len(self.books.acknowledged) + count
-        self.wait_until(lambda: len(self.books.acknowledged) >= goal, f"fewer than {count} commands were acknowledged")
-
     def explain(self) -> str:
         machines = sorted(self.machines.machines)
         if self.shards is None:
@@ -281,11 +275,6 @@ class Group:
         return wait_for(find, EVERYTHING_SECONDS, f"no node is running on m{machine}", POLL_SECONDS)
 
     # --- verdict ------------------------------------------------------------------------------------------------------
-
-    def verdict(self) -> Verdict:
-        """Read the final state, and check the history for linearizability and for lost or duplicated commands."""
-        begun = time.monotonic()
-        return self.check_history(self.order(read_final_state), begun)
 
     def check_history(self, final: dict[str, Any] | None, read_at: float) -> Verdict:
         """Check the history, and the ``final`` state if there is one. Its read began at ``read_at``."""

@@ -5,11 +5,11 @@ from typing import Any
 
 import pytest
 
-from rayraft.lab.simulation.nondeterminism import ResultSimulation, ResultViolation, simulate_nondeterminism
 from rayraft.machine.checks.observer import CommandObserver
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.replica.agreement.agreement import ResultAgreement
 from rayraft.replica.agreement.takeover import Finding, Takeover
+from tests.lab.simulation.nondeterminism import ResultSimulation, ResultViolation, simulate_nondeterminism
 from tests.seeded import run_each
 from tests.soak import Seeds
 
