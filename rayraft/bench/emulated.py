@@ -12,7 +12,6 @@ from typing import Final
 
 from rayraft.archive.urls import is_url
 from rayraft.bench.plan import Plan
-from rayraft.bench.report.wording import counted
 from rayraft.bench.scratch import DIRECTORY_TAG_ENV_VAR, directory_pattern
 from rayraft.errors import BadConfiguration
 from rayraft.lab.chaos.testbed import cpu_limits
@@ -20,6 +19,7 @@ from rayraft.lab.chaos.testbed.delay import Delay
 from rayraft.lab.chaos.testbed.machines import Machines, RayOptions, why_not
 from rayraft.lab.environment import TYPED_COMMAND_ENV_VAR
 from rayraft.lab.janitor import Janitor, missing_directories
+from rayraft.util.text import counted
 
 ROUND_TRIPS_ENV_VAR: Final = "RAYRAFT_BENCH_ROUND_TRIPS"  # set only for the process on the first machine
 HOST_NAME_ENV_VAR: Final = "RAYRAFT_BENCH_HOST"  # likewise

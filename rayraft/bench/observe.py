@@ -12,13 +12,13 @@ import ray
 
 from rayraft.bench.group_watch import REPLY_TIMEOUT_SECONDS, ReportsByShard, begin_watch
 from rayraft.bench.report.groups import GroupDescription
-from rayraft.bench.report.wording import counted
 from rayraft.errors import BadConfiguration, RayraftError
 from rayraft.ray.admin.actors import gather
 from rayraft.ray.admin.group import newest_leader
 from rayraft.ray.machines.placement import UNCONSTRAINED_PLACEMENT, machines_of
 from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.ray.spec import NodeReport, NodeSpec
+from rayraft.util.text import counted
 
 log = logging.getLogger("rayraft")
 _groups: Final[ContextVar[dict[object, GroupDescription] | None]] = ContextVar("measured_groups", default=None)

@@ -20,12 +20,12 @@ from rayraft.bench.load.ycsb_config import WorkloadConfig
 from rayraft.bench.observe import record_group
 from rayraft.bench.peers.etcd_binary import check_etcd_path
 from rayraft.bench.progress import ProgressDisplay
-from rayraft.bench.report.wording import counted
 from rayraft.bench.session import DataDirSettings, machine_count, temporary_group
 from rayraft.client.handle import Handle
 from rayraft.errors import BadConfiguration
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.ray.settings import GROUP_SIZES, Settings, invalid_group_size_error
+from rayraft.util.text import counted
 
 Number = TypeVar("Number", bound=float)
 

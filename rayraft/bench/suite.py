@@ -23,7 +23,6 @@ from rayraft.bench.report.metrics import Unit
 from rayraft.bench.report.paths import CallPath
 from rayraft.bench.report.report import Report
 from rayraft.bench.report.results import Results
-from rayraft.bench.report.wording import counted
 from rayraft.bench.section_keys import split_size, with_size
 from rayraft.bench.sections.index import CATALOG, SECTIONS, USER_METHODS, sections_using
 from rayraft.bench.selection import RUN_ONCE_SECTIONS, check_sections
@@ -31,6 +30,7 @@ from rayraft.bench.session import reserve_machines
 from rayraft.lab.cpu import cpu_ticks, wait_until_idle
 from rayraft.lab.environment import describe_machines
 from rayraft.util.console import format_duration
+from rayraft.util.text import counted
 
 ETCD_SECTIONS: Final = sections_using("etcd")
 

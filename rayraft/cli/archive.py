@@ -24,9 +24,11 @@ from rayraft.cli.common import (
     GroupNameArgument,
     JsonFlag,
     RayAddressOption,
+    argument,
     command,
     echo,
     fail,
+    option,
     print_json,
     stdout_console,
     subcommands,
@@ -35,10 +37,11 @@ from rayraft.errors import DamagedArchive
 from rayraft.ray.session import ray_session
 from rayraft.ray.sharding.object_cluster import find_object
 from rayraft.util.console import format_size
+from rayraft.util.text import counted
 
 archive_app = subcommands("archive", HELP_PANEL_BACKUP, "Inspect, verify and flush a continuous archive.")
 ArchiveUrlArgument = Annotated[
-    str, typer.Argument(metavar="URL", help="Location of the archive: an s3://, gs:// or az:// URL, or a directory.")
+    str, argument("URL", "Location of the archive: an s3://, gs:// or az:// URL, or a directory.")
 ]
 RETENTION_UNITS = (("day", SECONDS_PER_DAY), ("hour", 3600), ("second", 1))
 WRITER_DESCRIPTIONS = {
@@ -94,7 +97,7 @@ def verify(url: ArchiveUrlArgument, as_json: JsonFlag = False) -> None:
         print_json({"intact": not damaged, "latest_restorable": is_restorable, "archives": archives})
     elif damaged:
         fail(
-            f"the archive has {_count(damaged, 'damaged or missing object')}. Recover "
+            f"the archive has {counted(damaged, 'damaged or missing object')}. Recover "
             f"{'it' if damaged == 1 else 'them'} from the store's versioning or a copy"
         )
     elif is_restorable:
@@ -106,7 +109,7 @@ def verify(url: ArchiveUrlArgument, as_json: JsonFlag = False) -> None:
 @command(None, "flush", group=archive_app)
 def flush(
     name: GroupNameArgument,
-    timeout: Annotated[float, typer.Option(metavar="SECONDS", help="How long to wait for the upload.", min=1.0)] = 60.0,
+    timeout: Annotated[float, option("SECONDS", "How long to wait for the upload.", min=1.0)] = 60.0,
     address: RayAddressOption = None,
 ) -> None:
     """Wait until a running group has archived all acknowledged commands.
@@ -118,10 +121,6 @@ def flush(
         started = time.time()
         cluster.flush_archive(timeout)
     echo(f"{name} has archived every command acknowledged before {format_time(started)}")
-
-
-def _count(number: int, noun: str) -> str:
-    return f"{number:,} {noun}{'s' * (number != 1)}"
 
 
 def _info_rows(info: ArchiveInfo) -> list[tuple[str, str]]:
@@ -137,7 +136,7 @@ def _info_rows(info: ArchiveInfo) -> list[tuple[str, str]]:
         # The start is rounded up, so that `restore --at` accepts it.
         start = min(math.ceil(info.restorable_from), info.restorable_until)
         snapshot = f"at index {info.snapshot_index:,}, {format_size(info.snapshot_bytes)}"
-        records = _count(info.records_since_snapshot, "record")
+        records = counted(info.records_since_snapshot, "record")
         rows += [
             ("restorable", f"{format_time(start)} to {format_time(info.restorable_until)}"),
             *(("except", f"{format_time(low)} to {format_time(math.ceil(high))}") for low, high in info.gaps),
@@ -162,7 +161,7 @@ def _damage_rows(info: DamagedArchiveInfo) -> list[tuple[str, str]]:
 
 
 def _print_verdict(verdict: ArchiveVerdict) -> None:
-    checked = f"{_count(verdict.records, 'record')} and {_count(verdict.snapshots, 'snapshot')}"
+    checked = f"{counted(verdict.records, 'record')} and {counted(verdict.snapshots, 'snapshot')}"
     stdout_console.print(Text(f"{verdict.url}: checked {checked} ({format_size(verdict.bytes_read)})"))
     for each in verdict.damage:
         needed = " (needed for the latest state)" if each.affects_latest else ""

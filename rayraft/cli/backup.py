@@ -19,11 +19,12 @@ from rayraft.cli.common import (
     RayAddressOption,
     ReplayCheckOption,
     add_cwd_to_path,
+    argument,
     command,
     echo,
     find_class,
     flag,
-    plural,
+    option,
     print_json,
     stdout_console,
 )
@@ -37,9 +38,10 @@ from rayraft.ray.startup.restore import restore as restore_group
 from rayraft.sharding.handle import ShardedHandle
 from rayraft.storage.backup import BackupHeader, verify_backup
 from rayraft.util.console import format_size, plain
+from rayraft.util.text import counted
 
 BackupFileArgument = Annotated[
-    str, typer.Argument(metavar="FILE", help="Path of the backup on this machine, or an s3://, gs:// or az:// URL.")
+    str, argument("FILE", "Path of the backup on this machine, or an s3://, gs:// or az:// URL.")
 ]
 
 
@@ -48,7 +50,7 @@ def backup(
     name: GroupNameArgument,
     file: BackupFileArgument,
     address: RayAddressOption = None,
-    timeout: Annotated[float, typer.Option(metavar="SECONDS", help="Timeout for the whole backup.", min=1.0)] = 3600.0,
+    timeout: Annotated[float, option("SECONDS", "Timeout for the whole backup.", min=1.0)] = 3600.0,
     as_json: JsonFlag = False,
 ) -> None:
     """Back up a running group to a file or to object storage.
@@ -88,36 +90,26 @@ def backup_info(file: BackupFileArgument, as_json: JsonFlag = False) -> None:
 @command(HELP_PANEL_BACKUP)
 def restore(
     file: Annotated[
-        str,
-        typer.Argument(
-            metavar="FILE", help="A backup or an archive: a path on this machine, or an s3://, gs:// or az:// URL."
-        ),
+        str, argument("FILE", "A backup or an archive: a path on this machine, or an s3://, gs:// or az:// URL.")
     ],
-    name: Annotated[str, typer.Option(metavar="NAME", help="Name of the new group.")],
+    name: Annotated[str, option("NAME", "Name of the new group.")],
     data_dir: Annotated[
         Path,
-        typer.Option(
-            metavar="DIR",
-            help="Data directory for the nodes, with the same path on every machine. Its subdirectories node-1, "
+        option(
+            "DIR",
+            "Data directory for the nodes, with the same path on every machine. Its subdirectories node-1, "
             "node-2, etc. must be missing or empty.",
         ),
     ],
     machine: Annotated[
         str | None,
-        typer.Option(
+        option(
+            "MODULE:CLASS",
+            "Class to upgrade the restored object to, such as shop.state:Shop. Default: keep the stored class.",
             "--class",
-            metavar="MODULE:CLASS",
-            help="Class to upgrade the restored object to, such as shop.state:Shop. Default: keep the stored class.",
         ),
     ] = None,
-    shards: Annotated[
-        int | None,
-        typer.Option(
-            metavar="N",
-            help="Number of shards. Default: same as in the backup.",
-            min=1,
-        ),
-    ] = None,
+    shards: Annotated[int | None, option("N", "Number of shards. Default: same as in the backup.", min=1)] = None,
     nodes: NodeCountOption = 3,
     allow_colocated: Annotated[
         bool,
@@ -138,17 +130,17 @@ def restore(
     address: RayAddressOption = None,
     at: Annotated[
         str | None,
-        typer.Option(
-            metavar="TIME",
-            help='Restore an archive to this time, such as "2026-12-24 09:00" (local time), "2026-12-24 09:00:30 UTC" '
+        option(
+            "TIME",
+            'Restore an archive to this time, such as "2026-12-24 09:00" (local time), "2026-12-24 09:00:30 UTC" '
             "or a Unix time. Default: the latest state.",
         ),
     ] = None,
     archive: Annotated[
-        str | None, typer.Option(metavar="URL", help="Archive the new group to this location, which must be unused.")
+        str | None, option("URL", "Archive the new group to this location, which must be unused.")
     ] = None,
     retention_days: Annotated[
-        float | None, typer.Option(metavar="DAYS", help="How much history the new archive keeps. Default: 7.")
+        float | None, option("DAYS", "How much history the new archive keeps. Default: 7.")
     ] = None,
     replay_check: ReplayCheckOption = None,
 ) -> None:
@@ -181,7 +173,7 @@ def restore(
         groups = len(handle.cluster.numbers) if isinstance(handle, ShardedHandle) else 1
         found = handle.cluster.found
         handle.close()
-    size = plural(nodes, "node") if groups == 1 else f"{groups} shards of {plural(nodes, 'node')} each"
+    size = counted(nodes, "node") if groups == 1 else f"{groups} shards of {counted(nodes, 'node')} each"
     echo(f"{name} is running with {size}, restored from {file}{_restored_until(found, restore_at)}")
     if new_archive is not None:
         echo(f"{name} archives to {new_archive.url}")

@@ -1,5 +1,6 @@
 """The Typer application and shared command helpers: options, help text, output and error handling."""
 
+import dataclasses
 import enum
 import functools
 import importlib
@@ -60,16 +61,37 @@ def command(
 ) -> Callable[[Function], Function]:
     """Register a function as a command listed under ``panel`` in --help. Its docstring is the help text.
 
+    The first parameter may be a dataclass, such as `connection.Target`, whose fields are then parameters of the
+    command.
+
     A data command, and any command that is given --json, must write its output with `print_data` or `print_json`.
     """
 
     def register(function: Function) -> Function:
         help_text = build_help(function.__doc__, exit_codes)
-        callback = _with_reserved_stdout(with_one_line_errors(function), always=panel == HELP_PANEL_DATA)
+        callback = with_one_line_errors(_with_fields_as_parameters(function))
+        callback = _with_reserved_stdout(callback, always=panel == HELP_PANEL_DATA)
         group.command(name, cls=cls, help=help_text, rich_help_panel=panel)(callback)
         return function
 
     return register
+
+
+def _with_fields_as_parameters(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Expand a first parameter that is a dataclass. Its first field takes its place, and the others go last."""
+    first, *others = inspect.signature(function).parameters.values()
+    if not (isinstance(first.annotation, type) and dataclasses.is_dataclass(first.annotation)):
+        return function
+    fields = inspect.signature(first.annotation).parameters
+
+    @functools.wraps(function)
+    def run(**options: Any) -> Any:
+        values = {name: options.pop(name) for name in fields}
+        return function(first.annotation(**values), **options)
+
+    leading, *trailing = fields.values()
+    run.__signature__ = inspect.Signature([leading, *others, *trailing])  # type: ignore[attr-defined]
+    return run
 
 
 def _with_reserved_stdout[Function: Callable[..., Any]](function: Function, *, always: bool) -> Function:
@@ -101,9 +123,25 @@ def build_help(docstring: str | None, exit_codes: str = EXIT_CODES_HELP) -> str:
     return "\n\n".join([*map(flow, paragraphs), f"Exit code: {exit_codes}"])
 
 
+def argument(metavar: str, help: str, **checks: Any) -> Any:
+    """Return a positional argument. ``checks`` are Typer's, such as ``min`` or ``callback``."""
+    return typer.Argument(metavar=metavar, help=help, **checks)
+
+
+def option(metavar: str, help: str, *names: str, panel: str | None = None, **checks: Any) -> Any:
+    """Return an option that takes a value. ``names`` replaces the flag that is derived from the parameter's name."""
+    return typer.Option(*names, metavar=metavar, help=help, rich_help_panel=panel, **checks)
+
+
 def flag(*names: str, help: str, panel: str | None = None) -> Any:
     """Return a Boolean option without the <bool> placeholder that Typer would show."""
     return typer.Option(*names, help=help, metavar="", rich_help_panel=panel)
+
+
+def was_given(context: typer.Context, parameter: str) -> bool:
+    """Return whether the user set a parameter, even if to its default."""
+    source = context.get_parameter_source(parameter)
+    return source is not None and source.name != "DEFAULT"
 
 
 def check_node_count(nodes: int) -> int:
@@ -116,22 +154,16 @@ def check_node_count(nodes: int) -> int:
 
 RayAddressOption = Annotated[
     str | None,
-    typer.Option(
-        metavar="HOST:PORT",
-        help="Address of the Ray cluster. Default: RAY_ADDRESS if set, otherwise the cluster on this machine.",
+    option(
+        "HOST:PORT", "Address of the Ray cluster. Default: RAY_ADDRESS if set, otherwise the cluster on this machine."
     ),
 ]
-GroupNameArgument = Annotated[
-    str, typer.Argument(metavar="NAME", help="Name of the group, as shown by `rayraft list`.")
-]
+GroupNameArgument = Annotated[str, argument("NAME", "Name of the group, as shown by `rayraft list`.")]
 NodeCountOption = Annotated[
-    int,
-    typer.Option(
-        metavar="N", help="Number of nodes, each holding a replica: 1, 3, 5, 7 or 9.", callback=check_node_count
-    ),
+    int, option("N", "Number of nodes, each holding a replica: 1, 3, 5, 7 or 9.", callback=check_node_count)
 ]
 TimeoutOption = Annotated[
-    float, typer.Option(metavar="SECONDS", help="Timeout for the whole operation. Increase it for gigabytes of data.")
+    float, option("SECONDS", "Timeout for the whole operation. Increase it for gigabytes of data.")
 ]
 
 
@@ -219,10 +251,6 @@ def format_time(at: float) -> str:
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(at))
 
 
-def plural(count: int, noun: str) -> str:
-    return f"{count} {noun}{'s' * (count > 1)}"
-
-
 def fail(message: str, code: int = 1) -> NoReturn:
     """Print an error message and exit with ``code``."""
     print_error(message)
@@ -268,12 +296,12 @@ def _format_error_for_cli(message: str, options: Collection[str]) -> str:
     def option_name(parameter: str) -> str:
         return f"--{parameter.replace('_', '-')}"
 
-    def option(match: re.Match[str]) -> str:
+    def as_option(match: re.Match[str]) -> str:
         name = option_name("token_file" if match[1] == "token" else match[1].removesuffix("_s"))
         return name if name in map(option_name, options) else match[0]
 
     line = " ".join(filter(None, map(str.strip, message.split("\n"))))
-    return re.sub(r"(?:\bray\.init\(|\bhandle\.options\()?\b(\w+)=(?:True|\.\.\.)\)?", option, line)
+    return re.sub(r"(?:\bray\.init\(|\bhandle\.options\()?\b(\w+)=(?:True|\.\.\.)\)?", as_option, line)
 
 
 class _EchoHandler(logging.Handler):

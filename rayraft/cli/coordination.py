@@ -8,21 +8,21 @@ from rayraft.cli.common import (
     HELP_PANEL_COORDINATION,
     HELP_PANEL_DATA,
     JsonFlag,
-    RayAddressOption,
+    argument,
     command,
     echo,
     fail,
     flag,
+    option,
     print_json,
     print_table,
 )
-from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOption, connected, connected_coordinator
+from rayraft.cli.connection import Target, connected, connected_coordinator
 from rayraft.cli.guarded_job import guarded_job
 from rayraft.cli.stdout import is_closed_pipe, print_data, reserve_stdout
 from rayraft.client.watches.watch import watch as follow
 from rayraft.coordination.locks import Lock
 from rayraft.coordination.payloads import read_overview
-from rayraft.gateway.url import is_url
 
 
 @command(
@@ -31,22 +31,13 @@ from rayraft.gateway.url import is_url
     "is unavailable, 2 on a usage error.",
 )
 def lock(
-    name: NameOrUrlArgument,
-    lock_name: Annotated[str, typer.Argument(metavar="LOCK", help="Name of the lock.")],
-    command_line: Annotated[
-        list[str], typer.Argument(metavar="COMMAND", help="Command to run while holding the lock. Put -- before it.")
-    ],
+    target: Target,
+    lock_name: Annotated[str, argument("LOCK", "Name of the lock.")],
+    command_line: Annotated[list[str], argument("COMMAND", "Command to run while holding the lock. Put -- before it.")],
     wait: Annotated[
         float | None,
-        typer.Option(
-            "--wait",
-            metavar="SECONDS",
-            help="Maximum time to wait for the lock; 0 fails immediately. Default: wait forever.",
-        ),
+        option("SECONDS", "Maximum time to wait for the lock; 0 fails immediately. Default: wait forever.", "--wait"),
     ] = None,
-    address: RayAddressOption = None,
-    token_file: TokenFileOption = None,
-    ca_file: CaFileOption = None,
 ) -> None:
     """Run a command while holding a lock.
 
@@ -57,29 +48,23 @@ def lock(
     """
     with guarded_job(command_line) as job:
         reserve_stdout()  # for COMMAND, whose guard has inherited it by now
-        with connected(name, address, token_file, ca_file) as handle:
+        with connected(target) as handle:
             held = Lock(handle, lock_name).acquire(timeout=wait)
             if held is None:
                 fail(f"could not acquire {lock_name} within {wait:g} s")
             with held:
-                code = job.run(held, is_leased=is_url(name))
+                code = job.run(held, is_leased=target.uses_gateway)
     raise typer.Exit(code)
 
 
 @command(HELP_PANEL_COORDINATION)
-def locks(
-    name: NameOrUrlArgument,
-    address: RayAddressOption = None,
-    token_file: TokenFileOption = None,
-    ca_file: CaFileOption = None,
-    as_json: JsonFlag = False,
-) -> None:
+def locks(target: Target, as_json: JsonFlag = False) -> None:
     """List a coordinator's locks, queues and other primitives.
 
     Shows holders and waiters. Each process is identified by its machine, its PID and a unique suffix. Unused primitives
     are not stored, so they are not listed.
     """
-    with connected_coordinator(name, address, token_file, ca_file) as handle:
+    with connected_coordinator(target) as handle:
         primitives: dict[str, dict[str, Any]] = read_overview(handle)
     if as_json:
         print_json(primitives)
@@ -110,25 +95,21 @@ def _describe_coordination_primitive(state: dict[str, Any]) -> str:
     exit_codes="0 if the output pipe is closed, 1 on failure, 2 on a usage error, 130 on Ctrl-C.",
 )
 def watch(
-    name: NameOrUrlArgument,
-    prefix: Annotated[str, typer.Argument(metavar="PREFIX", help="Only watch keys with this prefix.")] = "",
-    key: Annotated[str | None, typer.Option(metavar="KEY", help="Only watch this key.")] = None,
+    target: Target,
+    prefix: Annotated[str, argument("PREFIX", "Only watch keys with this prefix.")] = "",
+    key: Annotated[str | None, option("KEY", "Only watch this key.")] = None,
     after: Annotated[
-        str | None,
-        typer.Option(metavar="POSITION", help="Resume after this position. --json shows the position of each change."),
+        str | None, option("POSITION", "Resume after this position. --json shows the position of each change.")
     ] = None,
     old: Annotated[bool, flag("--old", help="Show the previous value of deleted keys.")] = False,
     as_json: JsonFlag = False,
-    address: RayAddressOption = None,
-    token_file: TokenFileOption = None,
-    ca_file: CaFileOption = None,
 ) -> None:
     """Print an object's current contents, then stream its changes until Ctrl-C.
 
     Each line shows the kind of change, the key and the value. The kinds are put, delete and reset. A reset means that
     the watch missed changes, and is followed by the current contents.
     """
-    with connected(name, address, token_file, ca_file) as handle:
+    with connected(target) as handle:
         for change in follow(handle, prefix, key=key, after=after, old=old):
             try:
                 _print_change(change, as_json=as_json, old=old)

@@ -10,24 +10,12 @@ import shlex
 import sys
 from collections import deque
 from collections.abc import Iterator, Mapping, Set
-from pathlib import Path
 from typing import Annotated, Any, Final, NoReturn
 
 import msgspec
-import typer
 
-from rayraft.cli.common import (
-    HELP_PANEL_DATA,
-    JsonFlag,
-    RayAddressOption,
-    add_cwd_to_path,
-    command,
-    echo,
-    fail,
-    flag,
-    plural,
-)
-from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOption, connected
+from rayraft.cli.common import HELP_PANEL_DATA, JsonFlag, add_cwd_to_path, argument, command, echo, fail, flag, option
+from rayraft.cli.connection import Target, connected
 from rayraft.cli.durable_actors import delete_actor
 from rayraft.cli.stdout import print_data
 from rayraft.client.config import check_timeout
@@ -35,17 +23,15 @@ from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle, group_of
 from rayraft.client.results import unlogged
 from rayraft.errors import BadConfiguration, RayraftError
 from rayraft.sharding.handle import ShardedHandle
+from rayraft.util.text import counted
 
 SCAN_PAGE_SIZE: Final = 256
 
-KeyArgument = Annotated[str, typer.Argument(metavar="KEY", help="The key.")]
-CallTimeoutOption = Annotated[float, typer.Option(metavar="SECONDS", help="Timeout for each request.")]
+KeyArgument = Annotated[str, argument("KEY", "The key.")]
+CallTimeoutOption = Annotated[float, option("SECONDS", "Timeout for each request.")]
 FencingTokenOption = Annotated[
     str | None,
-    typer.Option(
-        metavar="TOKEN",
-        help="Fencing token, usually $RAYRAFT_FENCE. The call fails if a later lock holder has written.",
-    ),
+    option("TOKEN", "Fencing token, usually $RAYRAFT_FENCE. The call fails if a later lock holder has written."),
 ]
 
 
@@ -56,16 +42,9 @@ class ValueType(enum.StrEnum):
 
 
 @contextlib.contextmanager
-def _connected_handle(
-    name: str,
-    address: str | None,
-    token_file: Path | None,
-    ca_file: Path | None,
-    timeout: float,
-    fence: str | None = None,
-) -> Iterator[Handle]:
+def _connected_handle(target: Target, timeout: float, fence: str | None = None) -> Iterator[Handle]:
     check_timeout(timeout)
-    with connected(name, address, token_file, ca_file, timeout) as handle:
+    with connected(target, timeout) as handle:
         add_cwd_to_path()  # results may be instances of the user's classes
         yield handle if fence is None else handle.options(fence=fence)
 
@@ -94,20 +73,17 @@ def _invoke_method(handle: Handle, method: str, /, *args: Any, **kwargs: Any) ->
 
 @command(HELP_PANEL_DATA, exit_codes="0 if the key exists, 1 if it does not or the request failed, 2 on a usage error.")
 def get(
-    name: NameOrUrlArgument,
+    target: Target,
     key: KeyArgument,
     no_newline: Annotated[bool, flag("--no-newline", "-n", help="Do not print a trailing newline.")] = False,
     as_json: JsonFlag = False,
     timeout: CallTimeoutOption = DEFAULT_TIMEOUT_S,
-    address: RayAddressOption = None,
-    token_file: TokenFileOption = None,
-    ca_file: CaFileOption = None,
 ) -> None:
     """Print the value of a key in a KeyValue.
 
     Strings and bytes are printed as they are, other values as their Python repr.
     """
-    with _connected_handle(name, address, token_file, ca_file, timeout) as handle:
+    with _connected_handle(target, timeout) as handle:
         _require_key_value_store(handle)
         values = _invoke_method(handle, "get_many", [key])  # unlike `get`, distinguishes a missing key from None
     if key not in values:
@@ -118,23 +94,16 @@ def get(
 
 @command(HELP_PANEL_DATA)
 def put(
-    name: NameOrUrlArgument,
+    target: Target,
     key: KeyArgument,
-    value: Annotated[
-        str | None, typer.Argument(metavar="VALUE", help="The value. Default: read from standard input.")
-    ] = None,
+    value: Annotated[str | None, argument("VALUE", "The value. Default: read from standard input.")] = None,
     value_type: Annotated[
-        ValueType, typer.Option("--type", metavar="TYPE", help="How to parse VALUE: text, json or bytes.")
+        ValueType, option("TYPE", "How to parse VALUE: text, json or bytes.", "--type")
     ] = ValueType.TEXT,
-    ttl: Annotated[
-        float | None, typer.Option(metavar="SECONDS", help="Expire the key after this many seconds.")
-    ] = None,
+    ttl: Annotated[float | None, option("SECONDS", "Expire the key after this many seconds.")] = None,
     fence: FencingTokenOption = None,
     as_json: JsonFlag = False,
     timeout: CallTimeoutOption = DEFAULT_TIMEOUT_S,
-    address: RayAddressOption = None,
-    token_file: TokenFileOption = None,
-    ca_file: CaFileOption = None,
 ) -> None:
     """Set a key in a KeyValue.
 
@@ -144,7 +113,7 @@ def put(
     if ttl is not None and not 0 < ttl < float("inf"):
         raise BadConfiguration(f"--ttl must be a positive number of seconds, not {ttl:g}")
     parsed = _parse_value(sys.stdin.buffer.read() if value is None else os.fsencode(value), value_type)
-    with _connected_handle(name, address, token_file, ca_file, timeout, fence) as handle:
+    with _connected_handle(target, timeout, fence) as handle:
         _require_key_value_store(handle)
         _invoke_method(handle, "put", key, parsed, **({} if ttl is None else {"ttl": ttl}))
     print_data(format_json({"key": key}) if as_json else "OK")
@@ -163,16 +132,13 @@ def _parse_value(data: bytes, value_type: ValueType) -> Any:
 
 @command(HELP_PANEL_DATA)
 def delete(
-    name: NameOrUrlArgument,
+    target: Target,
     key: KeyArgument,
     prefix: Annotated[bool, flag("--prefix", help="Delete every key that starts with KEY. Not atomic.")] = False,
     actor: Annotated[bool, flag("--actor", help="Delete the state of the durable actor whose name is KEY.")] = False,
     fence: FencingTokenOption = None,
     as_json: JsonFlag = False,
     timeout: CallTimeoutOption = DEFAULT_TIMEOUT_S,
-    address: RayAddressOption = None,
-    token_file: TokenFileOption = None,
-    ca_file: CaFileOption = None,
 ) -> None:
     """Delete a key, or a durable actor's state, from a KeyValue.
 
@@ -183,7 +149,7 @@ def delete(
         raise BadConfiguration("--prefix and --actor give KEY different meanings: use one of them")
     if prefix and not key:  # usually an unset shell variable
         raise BadConfiguration("--prefix with an empty KEY would delete every key: give at least one character")
-    with _connected_handle(name, address, token_file, ca_file, timeout, fence) as handle:
+    with _connected_handle(target, timeout, fence) as handle:
         _require_key_value_store(handle)
         if actor:
             deleted = delete_actor(handle, key)
@@ -204,28 +170,23 @@ def _delete_prefix(handle: Handle, prefix: str) -> int:
 
 @command(HELP_PANEL_DATA)
 def scan(
-    name: NameOrUrlArgument,
-    prefix: Annotated[
-        str, typer.Argument(metavar="PREFIX", help="Only list keys with this prefix. Default: all keys.")
-    ] = "",
-    start: Annotated[str | None, typer.Option(metavar="KEY", help="Start after this key.")] = None,
-    limit: Annotated[int | None, typer.Option(metavar="N", min=1, help="Stop after N keys. Default: no limit.")] = None,
+    target: Target,
+    prefix: Annotated[str, argument("PREFIX", "Only list keys with this prefix. Default: all keys.")] = "",
+    start: Annotated[str | None, option("KEY", "Start after this key.")] = None,
+    limit: Annotated[int | None, option("N", "Stop after N keys. Default: no limit.", min=1)] = None,
     keys_only: Annotated[bool, flag("--keys-only", help="Print keys without values.")] = False,
     page_size: Annotated[
-        int, typer.Option(metavar="N", min=1, help="Keys per request. Lower it for multi-megabyte values.")
+        int, option("N", "Keys per request. Lower it for multi-megabyte values.", min=1)
     ] = SCAN_PAGE_SIZE,
     as_json: JsonFlag = False,
     timeout: CallTimeoutOption = DEFAULT_TIMEOUT_S,
-    address: RayAddressOption = None,
-    token_file: TokenFileOption = None,
-    ca_file: CaFileOption = None,
 ) -> None:
     """List the keys and values of a KeyValue in key order.
 
     Each line holds a tab-separated key and value, or one object with --json. Keys are read page by page, so the output
     is not a consistent snapshot. If --limit truncates the output, a hint on standard error shows how to continue.
     """
-    with _connected_handle(name, address, token_file, ca_file, timeout) as handle:
+    with _connected_handle(target, timeout) as handle:
         _require_key_value_store(handle)
         printed = 0
         for page in _scan_pages(handle, prefix, start, page_size, limit):
@@ -233,7 +194,7 @@ def scan(
             printed, start = printed + len(page), page[-1][0]
         if printed == limit and _invoke_method(handle, "scan", prefix, 1, start):
             resume = shlex.quote(f"--start={start}")
-            echo(f"stopped after {plural(printed, 'key')}, but there are more: continue with {resume}", err=True)
+            echo(f"stopped after {counted(printed, 'key')}, but there are more: continue with {resume}", err=True)
 
 
 def _scan_pages(
@@ -253,11 +214,11 @@ def _format_item(key: str, value: Any, *, keys_only: bool, as_json: bool) -> str
 
 @command(HELP_PANEL_DATA, exit_codes="0 on success, 1 if the method raised or the request failed, 2 on a usage error.")
 def call(
-    name: NameOrUrlArgument,
-    method: Annotated[str, typer.Argument(metavar="METHOD", help="A command or query of the object.")],
-    arguments: Annotated[list[str] | None, typer.Argument(metavar="ARGS", help="Positional arguments.")] = None,
+    target: Target,
+    method: Annotated[str, argument("METHOD", "A command or query of the object.")],
+    arguments: Annotated[list[str] | None, argument("ARGS", "Positional arguments.")] = None,
     keywords: Annotated[
-        list[str] | None, typer.Option("--kwarg", "-k", metavar="NAME=ARG", help="A keyword argument. Repeatable.")
+        list[str] | None, option("NAME=ARG", "A keyword argument. Repeatable.", "--kwarg", "-k")
     ] = None,
     chunked: Annotated[
         bool,
@@ -269,9 +230,6 @@ def call(
     fence: FencingTokenOption = None,
     as_json: JsonFlag = False,
     timeout: CallTimeoutOption = DEFAULT_TIMEOUT_S,
-    address: RayAddressOption = None,
-    token_file: TokenFileOption = None,
-    ca_file: CaFileOption = None,
 ) -> None:
     """Call a method on any object and print the result.
 
@@ -279,7 +237,7 @@ def call(
     strings. Put -- before an argument that starts with a dash. A result of None prints nothing, or null with --json.
     """
     args, kwargs = map(parse_argument, arguments or ()), _parse_keyword_arguments(keywords or [])
-    with _connected_handle(name, address, token_file, ca_file, timeout, fence) as handle:
+    with _connected_handle(target, timeout, fence) as handle:
         if method not in _method_names(handle):
             raise BadConfiguration(
                 f"{handle.name!r} has no method {method!r}: use one of {', '.join(_method_names(handle))}"

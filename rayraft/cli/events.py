@@ -13,6 +13,7 @@ from rayraft.cli.common import (
     command,
     echo,
     format_time,
+    option,
     print_json,
     stderr_console,
 )
@@ -36,9 +37,7 @@ CONNECT_TIMEOUT_SECONDS = 5.0  # short, because `events` must also work on an un
 @command(HELP_PANEL_MONITORING, exit_codes="0 if at least one node responded, 1 if none did, 2 on a usage error.")
 def events(
     name: GroupNameArgument,
-    hours: Annotated[
-        float, typer.Option(metavar="HOURS", min=0, help="Only show events from the last HOURS hours.")
-    ] = 168.0,
+    hours: Annotated[float, option("HOURS", "Only show events from the last HOURS hours.", min=0)] = 168.0,
     as_json: JsonFlag = False,
     address: RayAddressOption = None,
 ) -> None:

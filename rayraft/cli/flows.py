@@ -10,17 +10,18 @@ import typer
 from rayraft.cli.common import (
     HELP_PANEL_COORDINATION,
     JsonFlag,
-    RayAddressOption,
+    argument,
     command,
     echo,
     flag,
     format_time,
+    option,
     print_json,
     print_table,
     subcommands,
     warn,
 )
-from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOption, connected_coordinator
+from rayraft.cli.connection import Target, connected_coordinator
 from rayraft.cli.run_report import RunReport, RunRow, Wait, run_status, run_warning
 from rayraft.client.handle import Handle
 from rayraft.errors import BadConfiguration
@@ -37,12 +38,8 @@ flows_app = subcommands(
 )
 RUN_TABLE_COLUMNS = ("run", "state", "time in state", "steps done", "current step", "waits for", "worker or error")
 DEFAULT_LIST_LIMIT = 1000  # default number of runs shown by `flows list`
-RunPrefixArgument = Annotated[
-    str, typer.Argument(metavar="PREFIX", help="Only list runs whose names have this prefix.")
-]
-RunNameArgument = Annotated[
-    str, typer.Argument(metavar="RUN", help="Name of the run, as shown by `rayraft flows list`.")
-]
+RunPrefixArgument = Annotated[str, argument("PREFIX", "Only list runs whose names have this prefix.")]
+RunNameArgument = Annotated[str, argument("RUN", "Name of the run, as shown by `rayraft flows list`.")]
 
 
 def _require_existing_run(handle: Handle, run: str) -> Flow:
@@ -70,21 +67,13 @@ def describe_omitted_runs(counts: dict[str, int], shown: dict[str, dict[str, Any
 
 @command(None, group=flows_app, name="list")
 def list_runs(
-    name: NameOrUrlArgument,
+    target: Target,
     prefix: RunPrefixArgument = "",
     state: Annotated[
-        list[str] | None,
-        typer.Option(metavar="STATE", help=f"Only list runs in this state: {', '.join(STATES)}. Repeatable."),
+        list[str] | None, option("STATE", f"Only list runs in this state: {', '.join(STATES)}. Repeatable.")
     ] = None,
-    after: Annotated[
-        str | None, typer.Option(metavar="RUN", help="For paging: only list names that sort after RUN.")
-    ] = None,
-    limit: Annotated[
-        int, typer.Option(metavar="N", min=0, help="Maximum number of runs to list; 0 lists all.")
-    ] = DEFAULT_LIST_LIMIT,
-    address: RayAddressOption = None,
-    token_file: TokenFileOption = None,
-    ca_file: CaFileOption = None,
+    after: Annotated[str | None, option("RUN", "For paging: only list names that sort after RUN.")] = None,
+    limit: Annotated[int, option("N", "Maximum number of runs to list; 0 lists all.", min=0)] = DEFAULT_LIST_LIMIT,
     as_json: JsonFlag = False,
 ) -> None:
     """List runs with their state, current step, waits, and worker or error.
@@ -95,7 +84,7 @@ def list_runs(
     A resting run waits without a process, for example for a timer or a message. A left run has lost the program that
     was executing it, and resumes when a client requests its result.
     """
-    with connected_coordinator(name, address, token_file, ca_file) as handle:
+    with connected_coordinator(target) as handle:
         runs = Flows(handle)
         if state or after is not None or not limit:
             listing = dict(runs.list(prefix, state=state, after=after or "", limit=limit + 1 if limit else None))
@@ -125,11 +114,8 @@ def _warn_about_run(run: str, status: dict[str, Any]) -> None:
 
 @command(None, group=flows_app)
 def steps(
-    name: NameOrUrlArgument,
+    target: Target,
     run: RunNameArgument,
-    address: RayAddressOption = None,
-    token_file: TokenFileOption = None,
-    ca_file: CaFileOption = None,
     as_json: JsonFlag = False,
     in_flight: Annotated[
         bool, flag("--in-flight", help="With --json, also list the steps that are running or backing off.")
@@ -139,7 +125,7 @@ def steps(
 
     Pass a step's number to `rayraft flows retry --step`. A run's history is discarded once the run succeeds.
     """
-    with connected_coordinator(name, address, token_file, ca_file) as handle:
+    with connected_coordinator(target) as handle:
         report = RunReport(handle, run)
         rows = [*report.all_completed_steps()]
     if as_json:
@@ -177,24 +163,20 @@ def _format_status(run: str, report: RunReport) -> list[str]:
 
 @command(None, group=flows_app)
 def retry(
-    name: NameOrUrlArgument,
+    target: Target,
     run: RunNameArgument,
     step: Annotated[
-        int | None,
-        typer.Option(metavar="NUMBER", min=1, help="Rerun this step and all later ones; see `rayraft flows steps`."),
+        int | None, option("NUMBER", "Rerun this step and all later ones; see `rayraft flows steps`.", min=1)
     ] = None,
     discard_messages: Annotated[
         bool, flag("--discard-messages", help="With --step, do not deliver the messages of those steps again.")
     ] = False,
-    address: RayAddressOption = None,
-    token_file: TokenFileOption = None,
-    ca_file: CaFileOption = None,
 ) -> None:
     """Resume a failed, cancelled or paused run.
 
     Failed steps are rerun. Completed steps are not.
     """
-    with connected_coordinator(name, address, token_file, ca_file) as handle:
+    with connected_coordinator(target) as handle:
         if not _require_existing_run(handle, run).retry(step, discard_messages=discard_messages):
             raise BadConfiguration(f"{run} is neither failed nor cancelled: nothing was changed")
         resumes_automatically = handle.runs(run, exact=True)[run]["kept"]
@@ -203,38 +185,30 @@ def retry(
 
 @command(None, group=flows_app)
 def resume(
-    name: NameOrUrlArgument,
-    prefix: Annotated[
-        str, typer.Argument(metavar="PREFIX", help='Resume runs whose names have this prefix; "" matches all.')
-    ],
-    address: RayAddressOption = None,
-    token_file: TokenFileOption = None,
-    ca_file: CaFileOption = None,
+    target: Target,
+    prefix: Annotated[str, argument("PREFIX", 'Resume runs whose names have this prefix; "" matches all.')],
 ) -> None:
     """Resume paused runs and schedules.
 
     `rayraft restore` pauses those that it copies. They repeat whatever the original has done since.
     Those whose runtime environment is lost move to the environment of this command.
     """
-    with connected_coordinator(name, address, token_file, ca_file) as handle:
+    with connected_coordinator(target) as handle:
         count = Flows(handle).resume(prefix)
     echo(f"{count:,} resumed")
 
 
 @command(None, group=flows_app)
 def cancel(
-    name: NameOrUrlArgument,
-    runs: Annotated[list[str], typer.Argument(metavar="RUN", help="Names of the runs to cancel.")],
+    target: Target,
+    runs: Annotated[list[str], argument("RUN", "Names of the runs to cancel.")],
     terminate: Annotated[bool, typer.Option("--terminate", help="Skip or interrupt the runs' cleanup.")] = False,
-    address: RayAddressOption = None,
-    token_file: TokenFileOption = None,
-    ca_file: CaFileOption = None,
 ) -> None:
     """Cancel runs and their children.
 
     Each run gets a CancelledError at its next step or wait, and can then clean up.
     """
-    with connected_coordinator(name, address, token_file, ca_file) as handle:
+    with connected_coordinator(target) as handle:
         known = [_require_existing_run(handle, run) for run in runs]
         finished = [run.name for run in known if not (run.terminate() if terminate else run.cancel())]
     echo(f"{len(runs) - len(finished)} cancelled")
@@ -244,46 +218,33 @@ def cancel(
 
 @command(None, group=flows_app)
 def send(
-    name: NameOrUrlArgument,
-    run: RunNameArgument,
-    message: Annotated[str, typer.Argument(metavar="MESSAGE", help="The message, sent as a string.")],
-    address: RayAddressOption = None,
-    token_file: TokenFileOption = None,
-    ca_file: CaFileOption = None,
+    target: Target, run: RunNameArgument, message: Annotated[str, argument("MESSAGE", "The message, sent as a string.")]
 ) -> None:
     """Send a message to a run.
 
     The workflow function receives the message from `rayraft.receive`.
     """
-    with connected_coordinator(name, address, token_file, ca_file) as handle:
+    with connected_coordinator(target) as handle:
         _require_existing_run(handle, run).send(message)
 
 
 @command(None, group=flows_app)
 def forget(
-    name: NameOrUrlArgument,
-    prefix: Annotated[
-        str, typer.Argument(metavar="PREFIX", help='Delete runs whose names have this prefix; "" matches all.')
-    ],
+    target: Target,
+    prefix: Annotated[str, argument("PREFIX", 'Delete runs whose names have this prefix; "" matches all.')],
     state: Annotated[
-        list[str] | None,
-        typer.Option(metavar="STATE", help=f"{', '.join(FINISHED_STATES)}. Repeatable. Default: done."),
+        list[str] | None, option("STATE", f"{', '.join(FINISHED_STATES)}. Repeatable. Default: done.")
     ] = None,
-    older_than: Annotated[
-        float, typer.Option(metavar="DAYS", min=0, help="Only delete runs that finished at least DAYS days ago.")
-    ] = 0.0,
+    older_than: Annotated[float, option("DAYS", "Only delete runs that finished at least DAYS days ago.", min=0)] = 0.0,
     discard_messages: Annotated[
         bool, flag("--discard-messages", help="Do not keep the runs' messages for later runs with the same names.")
     ] = False,
-    address: RayAddressOption = None,
-    token_file: TokenFileOption = None,
-    ca_file: CaFileOption = None,
 ) -> None:
     """Delete finished runs and their results.
 
     Starting a run with a deleted name executes it again.
     """
-    with connected_coordinator(name, address, token_file, ca_file) as handle:
+    with connected_coordinator(target) as handle:
         runs, age = Flows(handle), older_than * 86400
         before = time.time() - age
         count = runs.forget(prefix, state=state or DONE, older_than=age, discard_messages=discard_messages)

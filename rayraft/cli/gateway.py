@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from rayraft.cli.common import HELP_PANEL_OPERATIONS, RayAddressOption, command, echo, flag, warn
+from rayraft.cli.common import HELP_PANEL_OPERATIONS, RayAddressOption, command, echo, flag, option, warn
 from rayraft.errors import BadConfiguration
 from rayraft.gateway.tokens import TOKEN_VARIABLE, TokenSet, new_token, parse_tokens
 from rayraft.gateway.url import DEFAULT_PORT, GatewayAddress
@@ -22,26 +22,18 @@ _ANY_HOST = "0.0.0.0", "::"
 
 @command(HELP_PANEL_OPERATIONS, exit_codes="0 on Ctrl-C or SIGTERM, 1 on failure, 2 on a usage error.")
 def gateway(
-    host: Annotated[
-        str, typer.Option(metavar="ADDRESS", help="Address to listen on. Any but loopback requires TLS.")
-    ] = "127.0.0.1",
-    port: Annotated[
-        int, typer.Option(metavar="PORT", min=0, max=65535, help="Port to listen on; 0 picks a free one.")
-    ] = DEFAULT_PORT,
+    host: Annotated[str, option("ADDRESS", "Address to listen on. Any but loopback requires TLS.")] = "127.0.0.1",
+    port: Annotated[int, option("PORT", "Port to listen on; 0 picks a free one.", min=0, max=65535)] = DEFAULT_PORT,
     token_file: Annotated[
         Path | None,
-        typer.Option(
-            metavar="FILE",
-            help="Valid tokens, one per line; reloaded when it changes. Default: RAYRAFT_TOKEN, or a generated token.",
+        option(
+            "FILE",
+            "Valid tokens, one per line; reloaded when it changes. Default: RAYRAFT_TOKEN, or a generated token.",
         ),
     ] = None,
-    cert: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="PEM certificate chain. Default: a self-signed certificate.")
-    ] = None,
-    key: Annotated[Path | None, typer.Option(metavar="FILE", help="PEM private key of --cert.")] = None,
-    groups: Annotated[
-        list[str] | None, typer.Option(metavar="NAMES", help="Serve only these groups, separated by commas.")
-    ] = None,
+    cert: Annotated[Path | None, option("FILE", "PEM certificate chain. Default: a self-signed certificate.")] = None,
+    key: Annotated[Path | None, option("FILE", "PEM private key of --cert.")] = None,
+    groups: Annotated[list[str] | None, option("NAMES", "Serve only these groups, separated by commas.")] = None,
     detach: Annotated[bool, flag("--detach", help="Run as an actor on this machine, which Ray restarts.")] = False,
     stop: Annotated[bool, flag("--stop", help="Stop the detached gateway on --port of this machine.")] = False,
     address: RayAddressOption = None,

@@ -3,19 +3,17 @@
 from collections.abc import Hashable
 from typing import Annotated, Any, Literal
 
-import typer
-
 from rayraft.cli.common import (
     HELP_PANEL_COORDINATION,
     JsonFlag,
-    RayAddressOption,
+    argument,
     command,
     echo,
     print_json,
     print_table,
     subcommands,
 )
-from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOption, connected_coordinator
+from rayraft.cli.connection import Target, connected_coordinator
 from rayraft.client.handle import Handle
 from rayraft.client.waiting import wait
 from rayraft.coordination.payloads import list_failures, seal_ids
@@ -29,9 +27,7 @@ FAILED_JOB_COLUMNS = ("queue or batch job", "id", "failures", "next retry", "las
 jobs_app = subcommands(
     "jobs", HELP_PANEL_COORDINATION, "List, retry and drop failed jobs and failed parts of batch jobs."
 )
-JobSourceArgument = Annotated[
-    str, typer.Argument(metavar="PLACE", help="A queue or batch job, such as queue/jobs or progress/embed.")
-]
+JobSourceArgument = Annotated[str, argument("PLACE", "A queue or batch job, such as queue/jobs or progress/embed.")]
 
 
 def _check_job_source(place: str) -> str:
@@ -47,13 +43,8 @@ def format_job_id(id: Hashable) -> str:
 
 @command(None, group=jobs_app)
 def failed(
-    name: NameOrUrlArgument,
-    place: Annotated[
-        str, typer.Argument(metavar="PLACE", help="Only list this queue or batch job, such as queue/jobs.")
-    ] = "",
-    address: RayAddressOption = None,
-    token_file: TokenFileOption = None,
-    ca_file: CaFileOption = None,
+    target: Target,
+    place: Annotated[str, argument("PLACE", "Only list this queue or batch job, such as queue/jobs.")] = "",
     as_json: JsonFlag = False,
 ) -> None:
     """List failed jobs and parts.
@@ -61,7 +52,7 @@ def failed(
     Jobs that are backing off are retried automatically; the rest are dead-lettered. Use `rayraft jobs retry` to retry
     them now or `rayraft jobs cancel` to drop them. With --json, errors are shown in full.
     """
-    with connected_coordinator(name, address, token_file, ca_file) as handle:
+    with connected_coordinator(target) as handle:
         listing = wait(list_failures(handle, _check_job_source(place) if place else "", NO_LIMIT, values=as_json))
     failures = {path: [Failure(*each) for each in all_of] for path, all_of in listing.items() if place in ("", path)}
     if as_json:
@@ -89,38 +80,28 @@ def _failure_row(place: str, failure: Failure) -> tuple[object, ...]:
 
 @command(None, group=jobs_app)
 def retry(
-    name: NameOrUrlArgument,
+    target: Target,
     place: JobSourceArgument,
-    ids: Annotated[list[str] | None, typer.Argument(metavar="ID", help="IDs to retry. Default: all.")] = None,
-    address: RayAddressOption = None,
-    token_file: TokenFileOption = None,
-    ca_file: CaFileOption = None,
+    ids: Annotated[list[str] | None, argument("ID", "IDs to retry. Default: all.")] = None,
 ) -> None:
     """Retry failed jobs or parts.
 
     They become available immediately, with their failure counts reset. A completed part of a batch job is processed
     again.
     """
-    with connected_coordinator(name, address, token_file, ca_file) as handle:
+    with connected_coordinator(target) as handle:
         if ids:
             _call_for_each_job_id(handle, _check_job_source(place), ids, "retry")
         echo(f"{place}: {len(ids) if ids else handle.retry(_check_job_source(place))} requeued")
 
 
 @command(None, group=jobs_app)
-def cancel(
-    name: NameOrUrlArgument,
-    place: JobSourceArgument,
-    ids: Annotated[list[str], typer.Argument(metavar="ID", help="IDs to drop.")],
-    address: RayAddressOption = None,
-    token_file: TokenFileOption = None,
-    ca_file: CaFileOption = None,
-) -> None:
+def cancel(target: Target, place: JobSourceArgument, ids: Annotated[list[str], argument("ID", "IDs to drop.")]) -> None:
     """Drop jobs or parts, whether or not they have failed.
 
     Dropped jobs are never processed. A worker holding one is notified that it has lost the job.
     """
-    with connected_coordinator(name, address, token_file, ca_file) as handle:
+    with connected_coordinator(target) as handle:
         _call_for_each_job_id(handle, _check_job_source(place), ids, "drop")
         echo(f"{place}: {len(ids)} dropped")
 

@@ -5,8 +5,6 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any, Final
 
-import typer
-
 from rayraft.cli.common import (
     HELP_PANEL_ESSENTIALS,
     HELP_PANEL_OPERATIONS,
@@ -14,11 +12,12 @@ from rayraft.cli.common import (
     JsonFlag,
     RayAddressOption,
     TimeoutOption,
+    argument,
     check_node_count,
     command,
     echo,
     fail,
-    plural,
+    option,
     print_json,
     warn,
 )
@@ -40,18 +39,16 @@ from rayraft.ray.discovery.names import is_shard, object_name_of
 from rayraft.ray.machines.placement import Place
 from rayraft.ray.session import ray_session
 from rayraft.ray.sharding.object_cluster import find_groups
+from rayraft.util.text import counted
 
 VOTER_RETURN_SECONDS: Final = 10.0  # a voter whose process is only restarting does not count as down
 
-ShardOrGroupArgument = Annotated[
-    str, typer.Argument(metavar="NAME", help="Name of the group, or of one shard, such as kv#1.")
-]
+ShardOrGroupArgument = Annotated[str, argument("NAME", "Name of the group, or of one shard, such as kv#1.")]
 NodeTimeoutOption = Annotated[
-    float,
-    typer.Option(metavar="SECONDS", min=1.0, help="Timeout for the change. Increase it for gigabytes of data."),
+    float, option("SECONDS", "Timeout for the change. Increase it for gigabytes of data.", min=1.0)
 ]
 # Text, so that an error can list the group's nodes whatever was given.
-NodeArgument = Annotated[str, typer.Argument(metavar="NODE", help="ID of the node, as shown by `rayraft status`.")]
+NodeArgument = Annotated[str, argument("NODE", "ID of the node, as shown by `rayraft status`.")]
 
 
 @command(
@@ -59,9 +56,7 @@ NodeArgument = Annotated[str, typer.Argument(metavar="NODE", help="ID of the nod
 )
 def scale(
     name: GroupNameArgument,
-    nodes: Annotated[
-        int, typer.Argument(metavar="N", help="New number of nodes: 1, 3, 5, 7 or 9.", callback=check_node_count)
-    ],
+    nodes: Annotated[int, argument("N", "New number of nodes: 1, 3, 5, 7 or 9.", callback=check_node_count)],
     timeout: TimeoutOption = 600.0,
     address: RayAddressOption = None,
     as_json: JsonFlag = False,
@@ -94,15 +89,14 @@ def replace(
     node: NodeArgument,
     machine: Annotated[
         str | None,
-        typer.Option(
+        option(
+            "MACHINE",
+            "Label, address or hostname of the new node's machine. Default: a free machine, or else that of NODE.",
             "--machine",
-            metavar="MACHINE",
-            help="Label, address or hostname of the new node's machine. Default: a free machine, or else that of NODE.",
         ),
     ] = None,
     directory: Annotated[
-        Path | None,
-        typer.Option(metavar="DIR", help="An empty directory for the new node. Default: one in the group's data_dir."),
+        Path | None, option("DIR", "An empty directory for the new node. Default: one in the group's data_dir.")
     ] = None,
     timeout: NodeTimeoutOption = 600.0,
     address: RayAddressOption = None,
@@ -184,7 +178,7 @@ class Outcome:
     ) -> None:
         """Print the voters and the nodes that are gone. Voters that stay down for ``wait_s`` seconds are a problem."""
         voters = configuration.voters
-        echo(f"{group._display_name} has {plural(len(voters), 'voter')}: {', '.join(map(str, voters))}")
+        echo(f"{group._display_name} has {counted(len(voters), 'voter')}: {', '.join(map(str, voters))}")
         remaining = {*configuration.members(), *group.nodes}
         removed = {node: home for node, home in before.items() if node not in remaining}
         for node, home in removed.items():
@@ -230,6 +224,6 @@ def _describe_down_voters(group: Cluster, configuration: Configuration, wait_s: 
             return ""
     name = group._display_name
     return (
-        f"{name} has {plural(len(down), 'voter')} down: {list_nodes(down, homes)}. See why with `rayraft status "
+        f"{name} has {counted(len(down), 'voter')} down: {list_nodes(down, homes)}. See why with `rayraft status "
         f"{shlex.quote(name)}`, or run `rayraft replace {shlex.quote(name)} {down[0]}`"
     )

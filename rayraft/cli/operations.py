@@ -15,12 +15,15 @@ from rayraft.cli.common import (
     RayAddressOption,
     SkipConfirmationFlag,
     TimeoutOption,
+    argument,
     command,
     echo,
     find_class,
     flag,
+    option,
     print_json,
     stdout_console,
+    was_given,
 )
 from rayraft.cli.progress import progress_line
 from rayraft.errors import BadConfiguration
@@ -53,9 +56,9 @@ def restart(
     address: RayAddressOption = None,
     runtime_env: Annotated[
         Path | None,
-        typer.Option(
-            metavar="FILE",
-            help="Switch the group to this runtime environment: a YAML or JSON file, as for `ray job submit`.",
+        option(
+            "FILE",
+            "Switch the group to this runtime environment: a YAML or JSON file, as for `ray job submit`.",
             exists=True,
             dir_okay=False,
         ),
@@ -104,11 +107,7 @@ def _parse_json_or_yaml(text: str) -> Any:
 def upgrade(
     name: GroupNameArgument,
     machine: Annotated[
-        str,
-        typer.Argument(
-            metavar="MODULE:CLASS",
-            help="The new class, such as shop.state:Shop. The current directory is searched too.",
-        ),
+        str, argument("MODULE:CLASS", "The new class, such as shop.state:Shop. The current directory is searched too.")
     ],
     ignore_unreachable: Annotated[
         bool,
@@ -164,9 +163,9 @@ def shutdown(
     address: RayAddressOption = None,
     timeout: Annotated[
         float,
-        typer.Option(
-            metavar="SECONDS",
-            help="How long to wait for each step: the snapshot, the last upload and the nodes. Without this option, "
+        option(
+            "SECONDS",
+            "How long to wait for each step: the snapshot, the last upload and the nodes. Without this option, "
             "the snapshot has no limit while it makes progress.",
             min=1.0,
         ),
@@ -184,10 +183,8 @@ def shutdown(
     A group with an archive first uploads its last commands. If that fails, the group still stops, and the command
     reports the error. Keep the data directories in that case, because only they contain those commands.
     """
-    source = context.get_parameter_source("timeout")
-    is_default = source is None or source.name == "DEFAULT"
     with ray_session(address, local=False):
-        has_snapshot = shut_down_object(name, None if is_default else timeout)
+        has_snapshot = shut_down_object(name, timeout if was_given(context, "timeout") else None)
     if as_json:
         print_json({"name": name, "snapshot": has_snapshot})
     else:
@@ -195,8 +192,7 @@ def shutdown(
 
 
 DataDirOption = Annotated[
-    str | None,
-    typer.Option(metavar="DIR", help="The group's data_dir. By default, the one that it last had in this Ray cluster."),
+    str | None, option("DIR", "The group's data_dir. By default, the one that it last had in this Ray cluster.")
 ]
 
 

@@ -11,6 +11,7 @@ from rayraft.cli.common import (
     RayAddressOption,
     ReplayCheckOption,
     SkipConfirmationFlag,
+    argument,
     command,
     echo,
     flag,
@@ -108,9 +109,9 @@ def skip(
 def recover(
     directories: Annotated[
         list[Path],
-        typer.Argument(
-            metavar="DIR",
-            help="All surviving data directories from all machines: either the group's data_dir (containing node-1, "
+        argument(
+            "DIR",
+            "All surviving data directories from all machines: either the group's data_dir (containing node-1, "
             "node-2, etc.) or individual node directories. Recover one shard at a time.",
         ),
     ],

@@ -10,9 +10,9 @@ from rayraft.cli.common import (
     HELP_PANEL_OPERATIONS,
     RayAddressOption,
     TimeoutOption,
+    argument,
     command,
     echo,
-    plural,
     stderr_console,
     warn,
 )
@@ -21,6 +21,7 @@ from rayraft.ray.session import ray_session
 from rayraft.ray.sharding.cluster import ShardedCluster
 from rayraft.ray.sharding.requests import continuation_advice
 from rayraft.sharding.resharding import MOVING_PHASE
+from rayraft.util.text import counted
 
 STEPS_WITHOUT_A_TERMINAL = 10  # the number of lines while keys move
 FIRST_SHARDS_WARNING = (
@@ -31,8 +32,8 @@ FIRST_SHARDS_WARNING = (
 
 @command(HELP_PANEL_OPERATIONS, exit_codes="0 on success, 1 on failure, 2 on a usage error, 130 on Ctrl-C.")
 def reshard(
-    name: Annotated[str, typer.Argument(metavar="NAME", help="Name of the object, with or without shards.")],
-    shards: Annotated[int, typer.Argument(metavar="N", help="New number of shards.", min=1)],
+    name: Annotated[str, argument("NAME", "Name of the object, with or without shards.")],
+    shards: Annotated[int, argument("N", "New number of shards.", min=1)],
     timeout: TimeoutOption = 3600.0,
     address: RayAddressOption = None,
 ) -> None:
@@ -58,7 +59,7 @@ def reshard(
                 advice = continuation_advice(name, display.request)
             echo(f"No longer following the reshard. {advice}", err=True)
             raise
-    echo(f"{name} now has {plural(shards, 'shard')}")
+    echo(f"{name} now has {counted(shards, 'shard')}")
 
 
 class PhaseDisplay:

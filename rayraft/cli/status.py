@@ -6,28 +6,13 @@ from typing import Any
 
 import msgspec
 
-from rayraft.cli.common import (
-    HELP_PANEL_ESSENTIALS,
-    JsonFlag,
-    RayAddressOption,
-    command,
-    echo,
-    print_json,
-    stdout_console,
-    warn,
-)
-from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOption, connected, uses_gateway
+from rayraft.cli.common import HELP_PANEL_ESSENTIALS, JsonFlag, command, echo, print_json, stdout_console, warn
+from rayraft.cli.connection import Target, connected
 from rayraft.cli.durable_actors import print_actors, with_durable_actors
 from rayraft.client.handle import Handle
 from rayraft.gateway.url import parse_url
 from rayraft.machine.sharding.reshard_request import RUNNING
-from rayraft.ray.admin.group_status import (
-    LOG_COLUMNS,
-    MEMBER_COLUMNS,
-    PROCESS_COLUMNS,
-    GroupStatus,
-    shard_table,
-)
+from rayraft.ray.admin.group_status import LOG_COLUMNS, MEMBER_COLUMNS, PROCESS_COLUMNS, GroupStatus, shard_table
 from rayraft.ray.admin.machine_status import GroupOnMachines, MachineStatus, ObjectStatus, SupervisorAnswer
 from rayraft.ray.control.policy import Supervision
 from rayraft.ray.reports import node_locations
@@ -42,13 +27,7 @@ NO_SUPERVISION_BY_URL = "its state is not available through a gateway"
     HELP_PANEL_ESSENTIALS,
     exit_codes="0 if the group exists (even with nodes down), 1 if it does not, 2 on a usage error.",
 )
-def status(
-    name: NameOrUrlArgument,
-    address: RayAddressOption = None,
-    token_file: TokenFileOption = None,
-    ca_file: CaFileOption = None,
-    as_json: JsonFlag = False,
-) -> None:
+def status(target: Target, as_json: JsonFlag = False) -> None:
     """Show the state of each node in a group, and any problems.
 
     Prints tables for membership, the log and the processes, then the state of the archive and of an unfinished reshard,
@@ -69,13 +48,13 @@ def status(
       nice    process priority, from -20 (highest) to 19 (lowest)
     """
     locate: Callable[[str], str]
-    if uses_gateway(name, address, token_file, ca_file):
-        with connected(name, address, token_file, ca_file) as handle:
-            found, locate = _fetch_through_gateway(handle), parse_url(name)[0].url
+    if target.uses_gateway:
+        with connected(target) as handle:
+            found, locate = _fetch_through_gateway(handle), parse_url(target.name)[0].url
     else:
         from rayraft.cli.ray_status import fetch_status  # imports Ray
 
-        found, locate = fetch_status(name, address), str
+        found, locate = fetch_status(target.name, target.address), str
     if len(found.groups) > 1:
         warnings = [warning for part, group in found.groups.items() for warning in group.warnings(f"{part}: ")]
         _show_sharded_object(found._replace(warnings=found.warnings + warnings), as_json, locate)

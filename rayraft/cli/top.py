@@ -5,12 +5,11 @@ import time
 from collections.abc import Mapping
 from typing import Annotated
 
-import typer
 from rich.console import Group as Lines
 from rich.live import Live
 from rich.text import Text
 
-from rayraft.cli.common import HELP_PANEL_MONITORING, GroupNameArgument, RayAddressOption, command
+from rayraft.cli.common import HELP_PANEL_MONITORING, GroupNameArgument, RayAddressOption, command, option
 from rayraft.client.trace import SPAN_LABELS
 from rayraft.errors import RayraftError
 from rayraft.machine.wire.spans import LEADER_SPANS
@@ -35,7 +34,7 @@ EMPTY_STATUS = GroupStatus({})  # placeholder for a group that has not reported 
 )
 def top(
     name: GroupNameArgument,
-    interval: Annotated[float, typer.Option("--interval", metavar="SECONDS", min=0.1, help="Refresh interval.")] = 1.0,
+    interval: Annotated[float, option("SECONDS", "Refresh interval.", "--interval", min=0.1)] = 1.0,
     address: RayAddressOption = None,
 ) -> None:
     """Show a group's live throughput, latency and node states until Ctrl-C.

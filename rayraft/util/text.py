@@ -35,3 +35,9 @@ def _not_text(name: str, line: int) -> BadConfiguration:
     return BadConfiguration(
         f"{name} is not UTF-8 text (line {line}). Save it as UTF-8. In PowerShell, use `Out-File -Encoding utf8`"
     )
+
+
+def counted(count: int, noun: str) -> str:
+    """Return a count with its noun, such as "1 node" or "4 client processes"."""
+    plural = f"{noun}es" if noun.endswith("s") else f"{noun}s"
+    return f"{count:,} {noun if count == 1 else plural}"

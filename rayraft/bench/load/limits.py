@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from rayraft.bench.load.usage import Usage
-from rayraft.bench.report.wording import counted
+from rayraft.util.text import counted
 
 SATURATED: Final = 0.85  # a resource that is busy for this share of the time is a limit
 MIN_GAIN: Final = 1.1  # twice the callers must raise the throughput by this factor, or else the peak is reached

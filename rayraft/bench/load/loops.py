@@ -18,9 +18,9 @@ from rayraft.bench.load.bottleneck import LATE_SEND_SECONDS, check_late_sends, w
 from rayraft.bench.progress import Phase
 from rayraft.bench.report.histogram import Histogram
 from rayraft.bench.report.metrics import Latency
-from rayraft.bench.report.wording import counted
 from rayraft.lab.stats import clock
 from rayraft.util.console import format_rate
+from rayraft.util.text import counted
 
 type MeasuredCall = Callable[[], Any]
 type AddReply = Callable[[tuple[float, Any]], object]  # takes a scheduled send time and a pending reply

@@ -7,8 +7,8 @@ from typing import Any, Final
 from rayraft.bench.report.exports import Repeats
 from rayraft.bench.report.metrics import Series, Unit
 from rayraft.bench.report.results import Results
-from rayraft.bench.report.wording import counted
 from rayraft.bench.section_keys import split_size
+from rayraft.util.text import counted
 
 PLACEHOLDER: Final = re.compile(r"{(.*?)}")
 # Each entry lists alternatives. The first whose metrics were all measured is used.

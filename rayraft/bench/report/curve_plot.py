@@ -6,8 +6,8 @@ from typing import Any, Final, NamedTuple
 
 from rayraft.bench.load.bottleneck import MAX_LATE_FRACTION
 from rayraft.bench.report.metrics import Unit
-from rayraft.bench.report.wording import counted
 from rayraft.lab.plot_style import COLORS, TEXT_COLOR, figure_to_png, format_axis, new_figure, style_axes
+from rayraft.util.text import counted
 
 SIZE_COLORS: Final = (COLORS[0], COLORS[2], COLORS[3], COLORS[1], COLORS[4])
 PERCENTILES: Final = ("p50", "p99")

@@ -4,8 +4,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from rayraft.bench.report.wording import counted
 from rayraft.util.console import format_size
+from rayraft.util.text import counted
 
 # The wording of each node setting that is on or off.
 SWITCHES: Final = {

@@ -17,8 +17,8 @@ from rayraft.bench.report.overview import overview_results
 from rayraft.bench.report.plots import OVERVIEW_PLOT, Plot, plot_report
 from rayraft.bench.report.report import Report, without_options
 from rayraft.bench.report.results import Results, Row, as_html, merge_warnings
-from rayraft.bench.report.wording import counted
 from rayraft.bench.section_keys import split_size
+from rayraft.util.text import counted
 
 GENERATOR_WARNING: Final = "was the bottleneck"  # part of each warning about a load generator
 GENERATOR_ADVICE: Final = (

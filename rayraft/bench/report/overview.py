@@ -12,8 +12,8 @@ from rayraft.bench.report.host import host_warnings
 from rayraft.bench.report.metrics import Metric, Series, Unit
 from rayraft.bench.report.results import Results, Row
 from rayraft.bench.report.sizes import sizes_results
-from rayraft.bench.report.wording import counted
 from rayraft.bench.section_keys import split_size
+from rayraft.util.text import counted
 
 type Size = Mapping[str, Any]
 MEASURED_KEYS: Final = ("p50", "p99", "peak", "quorum_round_trip", "sync")

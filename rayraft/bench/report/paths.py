@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from rayraft.bench.report.wording import counted
+from rayraft.util.text import counted
 
 
 @dataclass(frozen=True, slots=True)

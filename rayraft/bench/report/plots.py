@@ -12,7 +12,6 @@ from rayraft.bench.report.overview import median_sizes
 from rayraft.bench.report.report import Report
 from rayraft.bench.report.results import Results, Row
 from rayraft.bench.report.sizes_plot import draw_sizes
-from rayraft.bench.report.wording import counted
 from rayraft.bench.section_keys import split_size
 from rayraft.client.trace import SPAN_LABELS, STEPS
 from rayraft.lab.plot_style import (
@@ -29,6 +28,7 @@ from rayraft.lab.plot_style import (
 )
 from rayraft.machine.wire.spans import FOLLOWER_SPANS
 from rayraft.util.console import format_duration
+from rayraft.util.text import counted
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -23,10 +23,10 @@ from rayraft.bench.report.metrics import Series
 from rayraft.bench.report.overview import overview_results, trends
 from rayraft.bench.report.paths import disturbances
 from rayraft.bench.report.results import TEXT_WIDTH, Results, as_text, merge_warnings
-from rayraft.bench.report.wording import counted
 from rayraft.lab.environment import describe_environment
 from rayraft.ray.machines.storage_checks import file_system
 from rayraft.util.console import format_size, make_table, wrap_name
+from rayraft.util.text import counted
 
 JSON_FORMAT_VERSION: Final = 3  # `rayraft.formats.bench_results` converts earlier ones
 VERSION_KEYS: Final = ("rayraft", "ray", "rocksdict", "python", "etcd")

@@ -15,10 +15,10 @@ from rayraft.bench.report.curve_plot import describe_size, is_generator_limited
 from rayraft.bench.report.metrics import Metric, percentile_metric, rate_metric
 from rayraft.bench.report.results import Results, Row
 from rayraft.bench.report.sizes import sizes_results
-from rayraft.bench.report.wording import counted
 from rayraft.bench.sections.peak import ROUND_FRACTION
 from rayraft.bench.sections.size_summary import MIN_LATENCY_FRACTION, SizeSummary, add_peak, measure_one_caller
 from rayraft.util.console import format_rate
+from rayraft.util.text import counted
 
 RATES_PER_DECADE: Final = (1, 1.5, 2, 3, 5, 7)
 LOW_RATES: Final = (200.0, 500.0)  # latency changes little here, so the steps are wider

@@ -13,7 +13,7 @@ from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.report.metrics import Metric, duration_metric, latency_ratio, median_ratio
 from rayraft.bench.report.results import Results, Row
-from rayraft.bench.report.wording import counted
+from rayraft.util.text import counted
 
 ROUNDS: Final = 7
 BASELINE: Final = "ray"

@@ -17,10 +17,10 @@ from rayraft.bench.load.limits import PeakRound, needs_more_callers
 from rayraft.bench.load.usage import Usage, read_counters
 from rayraft.bench.plan import GroupUnderTest, Plan
 from rayraft.bench.progress import ProgressDisplay
-from rayraft.bench.report.wording import counted
 from rayraft.bench.sections.processes import LoadGeneratorActor
 from rayraft.bench.session import REMOTE_TASK_TIMEOUT_SECONDS, node_reports
 from rayraft.ray.machines.placement import Machine, Place
+from rayraft.util.text import counted
 
 MAX_CALLER_PROCESSES: Final = 32
 ROUND_FRACTION: Final = 3 / 8  # of `Plan.seconds`

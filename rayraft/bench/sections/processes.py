@@ -21,13 +21,13 @@ from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.report.histogram import Histogram
 from rayraft.bench.report.metrics import Latency, count_metric, rate_metric
 from rayraft.bench.report.results import Results, Row
-from rayraft.bench.report.wording import counted
 from rayraft.bench.session import node_reports
 from rayraft.client.config import ClientConfig
 from rayraft.connecting import connect
 from rayraft.lab.stats import clock
 from rayraft.links.descriptors import raise_open_files_limit
 from rayraft.ray.typed_handles import Handle
+from rayraft.util.text import counted
 
 MAX_CONCURRENT_CLIENTS: Final = 2_000
 CONNECTING_AT_ONCE: Final = 50  # each needs several Ray calls, and thousands of those can outlast a call's timeout

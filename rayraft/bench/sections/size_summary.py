@@ -18,12 +18,12 @@ from rayraft.bench.progress import Phase, ProgressDisplay
 from rayraft.bench.report.histogram import Histogram
 from rayraft.bench.report.metrics import Latency
 from rayraft.bench.report.sizes import GIVEN_RATE_LIMIT
-from rayraft.bench.report.wording import counted
 from rayraft.bench.sections.peak import measure_peak
 from rayraft.bench.session import machine_count
 from rayraft.client.trace import Trace
 from rayraft.errors import RayraftError
 from rayraft.lab.stats import clock
+from rayraft.util.text import counted
 
 MIN_PUTS: Final = 200  # twice what a p99 needs
 # One caller runs for this range of fractions of `Plan.seconds`: longer if it needs the time to make `MIN_PUTS`.

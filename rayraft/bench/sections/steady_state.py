@@ -18,13 +18,13 @@ from rayraft.bench.plan import DISK_REFERENCES, Plan
 from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.report.metrics import count_metric, rate_metric
 from rayraft.bench.report.results import Results, Row
-from rayraft.bench.report.wording import counted
 from rayraft.bench.session import node_reports
 from rayraft.client.handle import Handle
 from rayraft.lab.cpu import cpu_ticks
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.keyvalue_disk import DiskKeyValue
 from rayraft.util.console import format_duration
+from rayraft.util.text import counted
 
 SYSTEM_KEYS: Final = {"KeyValue": "memory", "DiskKeyValue": "disk", ETCD: "etcd"}  # for metric names
 TABLE: Final = Table(

@@ -17,9 +17,9 @@ from rayraft.bench.plan import MAX_STORED_BYTES, GroupUnderTest, Plan
 from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.report.metrics import Latency, Metric, count_metric, rate_metric, throughput_ratio
 from rayraft.bench.report.results import Results, Row
-from rayraft.bench.report.wording import counted
 from rayraft.machine.calls import encode_call
 from rayraft.util.console import format_rate, format_size
+from rayraft.util.text import counted
 
 MAX_CALL_BYTES: Final = 512 << 10  # the default batch shrinks to fit this many value bytes
 # One --batch and one --records serve every value size, so what suits 256 bytes must not exhaust the memory at 1 MiB.

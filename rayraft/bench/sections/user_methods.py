@@ -17,12 +17,12 @@ from rayraft.bench.plan import Plan
 from rayraft.bench.progress import Phase, ProgressDisplay
 from rayraft.bench.report.metrics import count_metric, rate_metric
 from rayraft.bench.report.results import Results, Row
-from rayraft.bench.report.wording import counted
 from rayraft.client.config import ClientConfig
 from rayraft.client.handle import Handle, Method
 from rayraft.lab.stats import clock
 from rayraft.sharding.handle import ShardedHandle
 from rayraft.util.console import format_duration, format_rate
+from rayraft.util.text import counted
 
 LOAD_FRACTIONS: Final = (0.25, 0.5, 0.75)  # open-loop loads, as fractions of the closed-loop throughput
 TABLE_FOOTNOTES: Final = (

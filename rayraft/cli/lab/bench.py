@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Annotated, Any, Final, get_type_hints
 
 import typer
-from rich.markup import escape
 from typer.core import TyperCommand, TyperGroup
 
 from rayraft.bench.emulated import emulated_machines, measured_round_trips, run_on_first_machine
@@ -28,10 +27,15 @@ from rayraft.cli.common import (
     HELP_PANEL_ESSENTIALS,
     Function,
     app,
+    argument,
     build_help,
     command,
+    fail,
     flag,
-    stderr_console,
+    option,
+    print_error,
+    warn,
+    was_given,
     with_one_line_errors,
 )
 from rayraft.cli.lab.demo import DataDirOption, KeepDataFlag, OptionalClusterAddressOption
@@ -137,14 +141,14 @@ class BenchGroup(CombinesRepeats, TyperGroup):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        by_name = {option.name: option for option in self.params}
+        by_name = {each.name: each for each in self.params}
         self._main_options = [copy.copy(by_name[name]) for name in MAIN_OPTIONS]
         panels = {name: panel for panel, names in HELP_PANELS.items() for name in names}
-        for option in self.params:
-            option.rich_help_panel = panels.get(option.name or "", OTHER_OPTIONS_PANEL)  # type: ignore[attr-defined]
-            option.help = f"{option.help or ''} {_sections_help(option.name or '')}".strip()  # type: ignore[attr-defined]
+        for each in self.params:
+            each.rich_help_panel = panels.get(each.name or "", OTHER_OPTIONS_PANEL)  # type: ignore[attr-defined]
+            each.help = f"{each.help or ''} {_sections_help(each.name or '')}".strip()  # type: ignore[attr-defined]
         ranks = {name: rank for rank, name in enumerate(panels)}
-        self.params.sort(key=lambda option: ranks.get(option.name or "", len(ranks)))
+        self.params.sort(key=lambda each: ranks.get(each.name or "", len(ranks)))
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         shown = copy.copy(self)
@@ -192,14 +196,8 @@ def _plan_option_parameter(name: str, kind: Any, default: Any, about: Mapping[st
     elif isinstance(default, tuple):  # show the default with spaces so that it can wrap
         parts = [getattr(part, "name", str(part)) for part in default]
         kind, default, shown, metavar = str, ",".join(parts), ", ".join(parts), "LIST"
-    option = typer.Option(
-        *flags,
-        metavar=metavar,
-        help=about["help"],
-        min=about["least"],
-        show_default=shown or True,
-    )
-    return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=Annotated[kind, option])
+    typed = option(metavar, about["help"], *flags, min=about["least"], show_default=shown or True)
+    return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=Annotated[kind, typed])
 
 
 @bench.callback()
@@ -209,45 +207,41 @@ def measure(
     context: typer.Context,
     only: Annotated[
         str,
-        typer.Option(
-            metavar="LIST",
-            help="Comma-separated sections to run, or 'all'. Without it, --workload or -p runs the ycsb "
+        option(
+            "LIST",
+            "Comma-separated sections to run, or 'all'. Without it, --workload or -p runs the ycsb "
             "section, a list of --nodes runs curve, and --rate runs open-loop.",
             show_default=", ".join(DEFAULT_SECTIONS),
         ),
     ] = ",".join(DEFAULT_SECTIONS),
     repeats: Annotated[
         int,
-        typer.Option(
-            metavar="N",
-            help=f"Run all sections this many times and print the medians. Use {min_repeats()} or more to compare "
+        option(
+            "N",
+            f"Run all sections this many times and print the medians. Use {min_repeats()} or more to compare "
             "two runs with `rayraft bench compare`.",
             min=1,
         ),
     ] = 1,
     json_file: Annotated[
-        Path | None,
-        typer.Option(
-            "--json", metavar="FILE", help="Also write all metrics to this JSON file, for scripts and comparisons."
-        ),
+        Path | None, option("FILE", "Also write all metrics to this JSON file, for scripts and comparisons.", "--json")
     ] = None,
     html: Annotated[
         Path | None,
-        typer.Option(
-            metavar="DIR",
-            help="Also write an HTML report with plots, and the metrics as JSON, to this directory. Requires `pip "
+        option(
+            "DIR",
+            "Also write an HTML report with plots, and the metrics as JSON, to this directory. Requires `pip "
             "install 'rayraft\\[plot]'`.",
         ),
     ] = None,
     csv_file: Annotated[
-        Path | None,
-        typer.Option("--csv", metavar="FILE", help="Also write every number in the tables to this CSV file."),
+        Path | None, option("FILE", "Also write every number in the tables to this CSV file.", "--csv")
     ] = None,
     hdr: Annotated[
         Path | None,
-        typer.Option(
-            metavar="DIR",
-            help="Also write the latency histograms to this directory, as HdrHistogram logs. Requires `pip install "
+        option(
+            "DIR",
+            "Also write the latency histograms to this directory, as HdrHistogram logs. Requires `pip install "
             "'rayraft\\[hdr]'`.",
         ),
     ] = None,
@@ -261,29 +255,25 @@ def measure(
     links: Annotated[
         bool,
         flag(
-            "--links/--no-links",
-            help="Whether nodes and clients use direct TCP connections or only Ray remote calls.",
+            "--links/--no-links", help="Whether nodes and clients use direct TCP connections or only Ray remote calls."
         ),
     ] = True,
-    memory: Annotated[
-        bool,
-        flag("--memory", help="Run the memory section in addition to those in --only."),
-    ] = False,
+    memory: Annotated[bool, flag("--memory", help="Run the memory section in addition to those in --only.")] = False,
     address: OptionalClusterAddressOption = None,
     machines: Annotated[
         int | None,
-        typer.Option(
-            metavar="N",
-            help="Run across this many emulated machines on this host, each with its own network and disk. Requires "
+        option(
+            "N",
+            "Run across this many emulated machines on this host, each with its own network and disk. Requires "
             "Linux and root.",
             min=1,
         ),
     ] = None,
     cores: Annotated[
         float,
-        typer.Option(
-            metavar="PART",
-            help="With --machines: the fraction of a core that each machine gets, such as 0.15. Clients run on an "
+        option(
+            "PART",
+            "With --machines: the fraction of a core that each machine gets, such as 0.15. Clients run on an "
             "extra machine with no limit. With 0, all machines share the CPUs freely.",
             min=0.0,
         ),
@@ -304,11 +294,7 @@ def measure(
 
 def _given_options(context: Any) -> dict[str, Any]:
     """Return the options that the user typed, under their names in `rayraft.benchmark`."""
-    return {
-        name.removesuffix("_file"): value
-        for name, value in context.params.items()
-        if getattr(context.get_parameter_source(name), "name", "") != "DEFAULT"
-    }
+    return {name.removesuffix("_file"): value for name, value in context.params.items() if was_given(context, name)}
 
 
 def _typed_flag(name: str) -> str:
@@ -322,7 +308,7 @@ def _run(options: Mapping[str, Any], *, quick: bool = False) -> None:
     outputs.refuse_if_lost_with_job()
     if request.machines is not None:
         for warning in request.plan.option_warnings:  # the rerun has other options, so it may not repeat them
-            stderr_console.print(f"[yellow]warning:[/] {escape(warning)}", highlight=False)
+            warn(warning)
         raise typer.Exit(_run_on_simulated_machines(request.plan, request.machines, request.cores))
     if outputs.json is not None and request.repeats < min_repeats():
         typer.echo(
@@ -337,17 +323,11 @@ def _run(options: Mapping[str, Any], *, quick: bool = False) -> None:
         try:
             outputs.write(report, typer.echo)
         except Exception as second:
-            stderr_console.print(f"[bold red]error:[/] the report could not be written either: {escape(str(second))}")
+            print_error(f"the report could not be written either: {second}")
         raise
     outputs.write(report, typer.echo)
     if report.broken:
-        stderr_console.print(f"[bold red]error:[/] {report.complaint}")
-        raise typer.Exit(1)
-
-
-def _warn_ignored(options: Iterable[str], reason: str) -> None:
-    for name in options:
-        stderr_console.print(f"[yellow]warning:[/] {option_flag(name)} {reason}", highlight=False)
+        fail(report.complaint)
 
 
 def _run_on_simulated_machines(plan: Plan, count: int, cores: float) -> int:
@@ -362,10 +342,8 @@ def _run_on_simulated_machines(plan: Plan, count: int, cores: float) -> int:
 @command(None, "compare", "0 if the runs could be compared, regardless of the outcome; 2 otherwise.", bench)
 def compare_runs(
     context: typer.Context,
-    before: Annotated[
-        Path, typer.Argument(metavar="A.json", help="Output of `rayraft bench --json` before the change.")
-    ],
-    after: Annotated[Path, typer.Argument(metavar="B.json", help="Output of `rayraft bench --json` after the change.")],
+    before: Annotated[Path, argument("A.json", "Output of `rayraft bench --json` before the change.")],
+    after: Annotated[Path, argument("B.json", "Output of `rayraft bench --json` after the change.")],
     changed: Annotated[bool, flag("--changed", help="Show only metrics that got better or worse.")] = False,
 ) -> None:
     """Compare two runs and test each change for significance.
@@ -374,7 +352,8 @@ def compare_runs(
     metric counts as better or worse if p is below 0.05. Also lists differences in settings, versions and hardware,
     which could explain a change.
     """
-    _warn_ignored(_given_options(context.parent), "is ignored by compare, which runs no benchmark")
+    for name in _given_options(context.parent):
+        warn(f"{option_flag(name)} is ignored by compare, which runs no benchmark")
     comparison = compare(expand_path("A.json", before), expand_path("B.json", after))
     comparison.print(make_console(), only_changed=changed)
 
@@ -384,18 +363,13 @@ def compare_runs(
 def quick_run(
     context: typer.Context,
     only: Annotated[
-        str,
-        typer.Option(
-            metavar="LIST",
-            help="Comma-separated sections to run.",
-            show_default=", ".join(QUICK_SECTIONS),
-        ),
+        str, option("LIST", "Comma-separated sections to run.", show_default=", ".join(QUICK_SECTIONS))
     ] = ",".join(QUICK_SECTIONS),
     keys: Annotated[
         int,
-        typer.Option(
-            metavar="N",
-            help="Number of records for the snapshots section. The recovery section replays four times as many "
+        option(
+            "N",
+            "Number of records for the snapshots section. The recovery section replays four times as many "
             "commands, and the memory section sends twice as many.",
             min=64,
         ),
@@ -409,5 +383,6 @@ def quick_run(
     Any other option of `rayraft bench` goes before `quick`, as in `rayraft bench --json run.json quick`.
     """
     before, after = _given_options(context.parent), _given_options(context)
-    _warn_ignored((name for name in after if name in before), "is given twice: the value after `quick` is used")
+    for name in sorted(before.keys() & after.keys()):
+        warn(f"{option_flag(name)} is given twice: the value after `quick` is used")
     _run(before | after, quick=True)

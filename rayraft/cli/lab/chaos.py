@@ -9,7 +9,7 @@ from typing import Annotated, Final
 
 import typer
 
-from rayraft.cli.common import HELP_PANEL_TESTING, check_node_count, command, echo, fail, flag
+from rayraft.cli.common import HELP_PANEL_TESTING, check_node_count, command, echo, fail, flag, option, was_given
 from rayraft.lab.chaos.archive.report import RESULTS_FILE, format_round, report_archive_chaos
 from rayraft.lab.chaos.archive.run import DEFAULT_UPLOAD_SECONDS, run_archive_chaos
 from rayraft.lab.chaos.archive.schedule import Disaster, rounds
@@ -36,40 +36,31 @@ def chaos(
     context: typer.Context,
     minutes: Annotated[
         float,
-        typer.Option(
-            metavar="MINUTES",
-            help="Inject faults until this long after the command started, and at least one. The last recovery and the "
+        option(
+            "MINUTES",
+            "Inject faults until this long after the command started, and at least one. The last recovery and the "
             "final check take at most two more minutes.",
             min=0.1,
         ),
     ] = 2.0,
     seed: Annotated[
         int | None,
-        typer.Option(
-            metavar="N",
-            help="Random seed; the same seed reproduces the same faults. Default: a new seed, which is printed.",
-            min=0,
+        option(
+            "N", "Random seed; the same seed reproduces the same faults. Default: a new seed, which is printed.", min=0
         ),
     ] = None,
     machines: Annotated[
-        int,
-        typer.Option(
-            metavar="N",
-            help="Number of machines, one node each.",
-            min=3,
-            max=9,
-            rich_help_panel=HELP_PANEL_GROUP_OPTIONS,
-        ),
+        int, option("N", "Number of machines, one node each.", min=3, max=9, panel=HELP_PANEL_GROUP_OPTIONS)
     ] = 5,
     shards: Annotated[
         int | None,
-        typer.Option(
-            metavar="N",
-            help="Start with this many shards, each with nodes on three machines. The object is then also resharded "
+        option(
+            "N",
+            "Start with this many shards, each with nodes on three machines. The object is then also resharded "
             "while other faults are injected.",
             min=1,
             max=4,
-            rich_help_panel=HELP_PANEL_GROUP_OPTIONS,
+            panel=HELP_PANEL_GROUP_OPTIONS,
         ),
     ] = None,
     disk: Annotated[
@@ -103,26 +94,25 @@ def chaos(
     ] = False,
     faults: Annotated[
         str,
-        typer.Option(
-            metavar="LIST",
-            help="Comma-separated fault kinds; a prefix of the name is enough. Default: all. Use `--plan` to see the "
-            "names.",
+        option(
+            "LIST",
+            "Comma-separated fault kinds; a prefix of the name is enough. Default: all. Use `--plan` to see the names.",
         ),
     ] = "",
     repeats: Annotated[
         int | None,
-        typer.Option(
-            metavar="N",
-            help="Measure downtime instead of testing: inject each kind of fault N times in rotation, while two "
+        option(
+            "N",
+            "Measure downtime instead of testing: inject each kind of fault N times in rotation, while two "
             "clients write continuously and record each outage. Overrides --minutes.",
             min=1,
         ),
     ] = None,
     pause: Annotated[
         float,
-        typer.Option(
-            metavar="SECONDS",
-            help="Delay between a client's calls. With --repeats and no delay, much of the measured downtime is CPU "
+        option(
+            "SECONDS",
+            "Delay between a client's calls. With --repeats and no delay, much of the measured downtime is CPU "
             "contention.",
             min=0.0,
         ),
@@ -137,11 +127,11 @@ def chaos(
     ] = False,
     election_timeout: Annotated[
         float,
-        typer.Option(
-            metavar="SECONDS",
-            help="How long followers wait without hearing from a leader before they start an election.",
+        option(
+            "SECONDS",
+            "How long followers wait without hearing from a leader before they start an election.",
             min=0.05,
-            rich_help_panel=HELP_PANEL_GROUP_OPTIONS,
+            panel=HELP_PANEL_GROUP_OPTIONS,
         ),
     ] = 1.0,
     links: Annotated[
@@ -154,19 +144,19 @@ def chaos(
     ] = True,
     delay_ms: Annotated[
         str,
-        typer.Option(
-            metavar="MS",
-            help="Round-trip time between any two machines, in milliseconds. A list such as 1,1,1,1,40 gives each "
+        option(
+            "MS",
+            "Round-trip time between any two machines, in milliseconds. A list such as 1,1,1,1,40 gives each "
             "machine its own value; the round trip between two machines is then the mean of their values.",
-            rich_help_panel=HELP_PANEL_NETWORK_OPTIONS,
+            panel=HELP_PANEL_NETWORK_OPTIONS,
         ),
     ] = "0",
     jitter_ms: Annotated[
         float,
-        typer.Option(
-            metavar="MS",
-            help="Vary each round trip randomly by up to this many milliseconds, without reordering packets.",
-            rich_help_panel=HELP_PANEL_NETWORK_OPTIONS,
+        option(
+            "MS",
+            "Vary each round trip randomly by up to this many milliseconds, without reordering packets.",
+            panel=HELP_PANEL_NETWORK_OPTIONS,
         ),
     ] = 0.0,
     archive: Annotated[
@@ -182,17 +172,15 @@ def chaos(
     ] = False,
     upload_seconds: Annotated[
         float,
-        typer.Option(
-            metavar="SECONDS",
-            help="With --archive alone: how long an upload may take. The loss window must not exceed the upload "
+        option(
+            "SECONDS",
+            "With --archive alone: how long an upload may take. The loss window must not exceed the upload "
             "interval plus this time.",
             min=0.0,
-            rich_help_panel=HELP_PANEL_ARCHIVE_OPTIONS,
+            panel=HELP_PANEL_ARCHIVE_OPTIONS,
         ),
     ] = DEFAULT_UPLOAD_SECONDS,
-    out_dir: Annotated[
-        Path, typer.Option("--out", metavar="DIR", help="Directory for the results and the plot.")
-    ] = Path("chaos-out"),
+    out_dir: Annotated[Path, option("DIR", "Directory for the results and the plot.", "--out")] = Path("chaos-out"),
     plan_only: Annotated[bool, flag("--plan", help="Print the first faults in the schedule and exit.")] = False,
 ) -> None:
     """Test a multi-machine group under injected faults.
@@ -253,17 +241,17 @@ def chaos(
 
 def _check_options_apply(context: typer.Context, archive: bool) -> None:
     for parameter in context.command.params:
-        name, option = parameter.name or "", parameter.opts[0]
-        if getattr(context.get_parameter_source(name), "name", "DEFAULT") == "DEFAULT":
+        name, typed = parameter.name or "", parameter.opts[0]
+        if not was_given(context, name):
             continue
         if archive and name not in ARCHIVE_PARAMETERS:
             raise typer.BadParameter(
-                f"{option} does not apply to --archive alone: remove one of them, or add --shards, --disk, --tls, "
+                f"{typed} does not apply to --archive alone: remove one of them, or add --shards, --disk, --tls, "
                 "--gateway or --mixed"
             )
         if not archive and name == "upload_seconds":
             raise typer.BadParameter(
-                f"{option} applies only to --archive alone: select no other feature, or remove {option}"
+                f"{typed} applies only to --archive alone: select no other feature, or remove {typed}"
             )
 
 
@@ -295,14 +283,14 @@ def _parse_prefixes(selection: str) -> tuple[str, ...]:
 
 def _select_fault_kinds(selection: str, plan: ChaosPlan) -> tuple[FaultKind, ...]:
     options = [feature.split()[0] for feature in plan.features]
-    possible = [*UNSHARDED_FAULTS, *(kind for option in options for kind in FEATURE_FAULTS.get(option, ()))]
+    possible = [*UNSHARDED_FAULTS, *(kind for name in options for kind in FEATURE_FAULTS.get(name, ()))]
     prefixes = _parse_prefixes(selection)
     if kinds := tuple(kind for kind in possible if not prefixes or kind.value.startswith(prefixes)):
         return kinds
     names = ", ".join(kind.value for kind in possible)
     others = "".join(
-        f"; with {option} also: {', '.join(kind.value for kind in added)}"
-        for option, added in FEATURE_FAULTS.items()
-        if option not in options
+        f"; with {name} also: {', '.join(kind.value for kind in added)}"
+        for name, added in FEATURE_FAULTS.items()
+        if name not in options
     )
     raise typer.BadParameter(f"no fault kind starts with {selection!r}; choose from: {names}{others}")

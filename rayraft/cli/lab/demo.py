@@ -10,25 +10,25 @@ from rayraft.bench.demo import run_demo
 from rayraft.bench.load.ycsb import ALL_WORKLOADS
 from rayraft.bench.plan import Plan
 from rayraft.bench.session import DataDirSettings, bench_session
-from rayraft.cli.common import HELP_PANEL_ESSENTIALS, NodeCountOption, command, flag
+from rayraft.cli.common import HELP_PANEL_ESSENTIALS, NodeCountOption, command, flag, option
 from rayraft.lab.output import prepare_output_directory
 
 # Options shared by the commands that start their own groups.
 DataDirOption = Annotated[
     Path | None,
-    typer.Option(
-        metavar="DIR",
-        help="Directory for node data. Default: the system's temporary directory. If that is on tmpfs, choose a "
+    option(
+        "DIR",
+        "Directory for node data. Default: the system's temporary directory. If that is on tmpfs, choose a "
         "directory on a disk.",
     ),
 ]
 KeepDataFlag = Annotated[bool, flag("--keep", help="Keep the node data instead of deleting it at the end.")]
 OptionalClusterAddressOption = Annotated[
     str | None,
-    typer.Option(
+    option(
+        "HOST:PORT",
+        "Address of a running Ray cluster. Default: RAY_ADDRESS, or else a temporary local cluster.",
         "--address",
-        metavar="HOST:PORT",
-        help="Address of a running Ray cluster. Default: RAY_ADDRESS, or else a temporary local cluster.",
     ),
 ]
 WorkloadName = enum.Enum("WorkloadName", {name: name for name in ALL_WORKLOADS}, type=str)  # type: ignore[misc]
@@ -42,26 +42,21 @@ DEFAULT_WORKLOAD = WorkloadName("A")
 def demo(
     workload: Annotated[
         WorkloadName,
-        typer.Option(
-            metavar="NAME",
-            help="YCSB A (50% reads, 50% updates), B (95% reads), C (read-only), D (reads of recent records), E "
+        option(
+            "NAME",
+            "YCSB A (50% reads, 50% updates), B (95% reads), C (read-only), D (reads of recent records), E "
             "(scans) or F (read-modify-write); also W (write-only) or put (write-only, uniform keys).",
             case_sensitive=False,
         ),
     ] = DEFAULT_WORKLOAD,
     seconds: Annotated[
-        float,
-        typer.Option(
-            metavar="SECONDS", help="Duration of the workload. The second workload, W, runs for half as long.", min=1
-        ),
+        float, option("SECONDS", "Duration of the workload. The second workload, W, runs for half as long.", min=1)
     ] = 20,
-    records: Annotated[int, typer.Option(metavar="N", help="Number of records in the store.", min=1)] = 10_000,
+    records: Annotated[int, option("N", "Number of records in the store.", min=1)] = 10_000,
     nodes: NodeCountOption = 3,
-    value_size: Annotated[int, typer.Option(metavar="BYTES", help="Record size in bytes.", min=16)] = 1000,
-    out_dir: Annotated[
-        Path, typer.Option("--out", metavar="DIR", help="Directory for the plots and demo.json.")
-    ] = Path("demo-out"),
-    seed: Annotated[int, typer.Option(metavar="N", help="Seed for the random keys and values.")] = 0,
+    value_size: Annotated[int, option("BYTES", "Record size in bytes.", min=16)] = 1000,
+    out_dir: Annotated[Path, option("DIR", "Directory for the plots and demo.json.", "--out")] = Path("demo-out"),
+    seed: Annotated[int, option("N", "Seed for the random keys and values.")] = 0,
     data_dir: DataDirOption = None,
     keep: KeepDataFlag = False,
     address: OptionalClusterAddressOption = None,

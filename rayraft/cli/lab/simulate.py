@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from rich.text import Text
 
-from rayraft.cli.common import HELP_PANEL_TESTING, command, flag, print_error, stderr_console
+from rayraft.cli.common import HELP_PANEL_TESTING, argument, command, flag, option, print_error, stderr_console
 from rayraft.errors import BadHistory
 from rayraft.ray.settings import MAX_NODES
 from rayraft.util.console import make_console
@@ -27,30 +27,18 @@ _DEFAULT_INITIAL = object()  # None is a valid initial value
 )
 def simulate(
     seeds: Annotated[
-        int,
-        typer.Option(
-            metavar="N", help="Number of runs. Each run has its own seed, which determines all its faults.", min=1
-        ),
+        int, option("N", "Number of runs. Each run has its own seed, which determines all its faults.", min=1)
     ] = 100,
-    first: Annotated[int, typer.Option("--from", metavar="SEED", help="Seed of the first run.", min=0)] = 0,
+    first: Annotated[int, option("SEED", "Seed of the first run.", "--from", min=0)] = 0,
     seed: Annotated[
-        int | None,
-        typer.Option(
-            metavar="SEED", help="Run only this seed, to reproduce a failure. Overrides --seeds and --from.", min=0
-        ),
+        int | None, option("SEED", "Run only this seed, to reproduce a failure. Overrides --seeds and --from.", min=0)
     ] = None,
     trace: Annotated[bool, flag("--trace", help="With --seed, print every event in the run.")] = False,
     nodes: Annotated[
-        int | None,
-        typer.Option(
-            metavar="N", help="Nodes per group. Default: 3 or 5, depending on the seed.", min=1, max=MAX_NODES
-        ),
+        int | None, option("N", "Nodes per group. Default: 3 or 5, depending on the seed.", min=1, max=MAX_NODES)
     ] = None,
     seconds: Annotated[
-        float,
-        typer.Option(
-            metavar="SECONDS", help="Simulated seconds of fault injection, followed by a recovery period.", min=0.1
-        ),
+        float, option("SECONDS", "Simulated seconds of fault injection, followed by a recovery period.", min=0.1)
     ] = 20,
     core: Annotated[bool, flag("--core", help="Preset: one group with a key-value store in memory.")] = False,
     workers: Annotated[
@@ -65,12 +53,9 @@ def simulate(
         bool, flag("--mixed", help="Let the seed add other features to a preset. Without one, it chooses them all.")
     ] = False,
     only: Annotated[
-        str | None,
-        typer.Option(metavar="NAMES", help="Leave out all features and faults but these, separated by commas."),
+        str | None, option("NAMES", "Leave out all features and faults but these, separated by commas.")
     ] = None,
-    jobs: Annotated[
-        int | None, typer.Option(metavar="N", help="Number of processes. Default: one per core.", min=1)
-    ] = None,
+    jobs: Annotated[int | None, option("N", "Number of processes. Default: one per core.", min=1)] = None,
 ) -> None:
     """Test the node code against simulated networks, disks and clocks.
 
@@ -112,25 +97,21 @@ def simulate(
 def check_history(
     files: Annotated[
         list[Path],
-        typer.Argument(
-            metavar="FILE",
+        argument(
+            "FILE",
+            "A recorded history: Jepsen log, Jepsen EDN or rayraft JSON lines. The format is detected automatically.",
             exists=True,
             dir_okay=False,
-            help="A recorded history: Jepsen log, Jepsen EDN or rayraft JSON lines. The format is detected "
-            "automatically.",
         ),
     ],
     steps: Annotated[
-        int | None,
-        typer.Option(
-            metavar="N", help="Maximum search steps per key. A key that exceeds the limit is undecided.", min=1
-        ),
+        int | None, option("N", "Maximum search steps per key. A key that exceeds the limit is undecided.", min=1)
     ] = None,
     initial: Annotated[
         str | None,
-        typer.Option(
-            metavar="VALUE",
-            help="Initial value of every key, in EDN: a number, a keyword or a string in double quotes. Default: nil, "
+        option(
+            "VALUE",
+            "Initial value of every key, in EDN: a number, a keyword or a string in double quotes. Default: nil, "
             "or the empty string in a string store.",
         ),
     ] = None,

@@ -8,9 +8,7 @@ from importlib import resources
 from pathlib import Path
 from typing import Annotated
 
-import typer
-
-from rayraft.cli.common import HELP_PANEL_MONITORING, command, echo, flag
+from rayraft.cli.common import HELP_PANEL_MONITORING, argument, command, echo, flag
 from rayraft.cli.monitoring.dashboard import grafana_dashboard
 from rayraft.errors import BadConfiguration
 
@@ -24,7 +22,7 @@ def alerts() -> str:
 
 @command(HELP_PANEL_MONITORING)
 def monitoring(
-    directory: Annotated[Path, typer.Argument(metavar="DIR", help="Output directory.")],
+    directory: Annotated[Path, argument("DIR", "Output directory.")],
     replace: Annotated[bool, flag("--replace", help="Overwrite files that have been edited.")] = False,
 ) -> None:
     """Write Prometheus alert rules and a Grafana dashboard.
