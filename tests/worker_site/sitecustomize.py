@@ -34,6 +34,29 @@ def is_started_by_ray() -> bool:
     return any(marker in " ".join(sys.orig_argv[:4]) for marker in markers)
 
 
+def skip_worker_setup() -> None:
+    """Become the worker at once if its runtime environment only sets variables, as a node's does.
+
+    Ray's `setup_worker.py` would import all of Ray to set them, and then replace itself with the worker.
+    """
+    import json
+
+    options, arguments = {}, []
+    for argument in sys.argv[1:]:
+        name, _, value = argument.partition("=")
+        if name in ("--serialized-runtime-env-context", "--language"):
+            options[name] = value
+        else:
+            arguments.append(argument)
+    context = json.loads(options.get("--serialized-runtime-env-context", "{}"))
+    python, variables = context.pop("py_executable", None), context.pop("env_vars", {})
+    needs_ray = any(context.values()) or any("$" in value for value in variables.values())
+    if options.get("--language") == "PYTHON" and python == sys.executable and not needs_ray:
+        os.execve(python, [python, *arguments], os.environ | variables)
+
+
+if sys.argv[0].endswith("/ray/_private/workers/setup_worker.py"):
+    skip_worker_setup()
 if "WITHOUT_RAY_DASHBOARD" in os.environ:
     sys.modules["ray.dashboard.optional_deps"] = None  # Ray then starts its agents as it does without `ray[default]`
 if is_started_by_ray() and "UNMODIFIED_WORKER" not in os.environ:
@@ -43,4 +66,4 @@ if is_started_by_ray() and "UNMODIFIED_WORKER" not in os.environ:
     sys.modules["ray.serve.scripts"] = None  # `ray start` would import all of Ray Serve and pandas for `ray serve`
     defer_import("requests")
     defer_import("wcwidth")
-    gc.set_threshold(100_000)  # imports make no garbage, and a node sets its own threshold
+    gc.set_threshold(500_000)  # imports make no garbage, and a node sets its own threshold
