@@ -8,8 +8,9 @@ PINS ?=
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 
-.PHONY: demo docs spec bench bench-quick chaos lint format clean .venv
+.PHONY: demo docs spec bench bench-quick chaos lint format clean .venv .venv-next install-applications
 .PHONY: test test-long test-cluster test-shared-ray test-own-ray test-seeds test-slow
+.PHONY: test-simulated test-other-long second-lane spare-lane
 .PHONY: test-range test-extras test-next test-without-ray
 .PHONY: soak soak-seeds soak-machines soak-slurm soak-chaos soak-bench
 # For `make chaos`: the duration, and the seed of the fault schedule (default: random).
@@ -35,12 +36,21 @@ SMOKE_TESTS = \
 	tests/workflows/on_ray/test_flows.py::test_remote_steps_behave_as_ray_tasks \
 	'tests/releases/test_cluster.py::test_group_stored_by_an_older_release_starts[4e3924d/desk]'
 CLUSTER_TESTS = $(PYTEST) -m cluster $(addprefix --deselect=,$(SMOKE_TESTS)) --durations=20
+LONG_TESTS = $(PYTEST) -m 'long and not cluster' $(PARALLEL) --durations=10
+# Their clocks are simulated, so they pass however little of a core they get.
+SIMULATED_TESTS = tests/lab/simulation tests/model
+NEXT = --no-print-directory VENV=.venv-next PYTHON=$(NEXT_PYTHON)
 TINY_BENCH = $(BIN)/rayraft bench --seconds 0.2 --records 1000 --commands 20 --batch 20 --outstanding 64 \
 	--callers 4 --caller-processes 2
 # Every test process and every node would otherwise compile its modules again.
 unexport PYTHONDONTWRITEBYTECODE
 
 .venv: $(STAMP)
+
+.venv-next:
+	$(MAKE) $(NEXT) .venv-next/.installed-without-ray
+
+install-applications: $(STAMP) $(STAMP)-applications
 
 # Installs rayraft with the extras $(1).
 define install
@@ -70,27 +80,42 @@ test: $(STAMP)-test
 	$(PYTEST) -m 'not long and not cluster' $(PARALLEL)
 	@$(PYTEST) $(SMOKE_TESTS)
 
-test-long: $(STAMP) $(STAMP)-applications
-	$(PYTEST) -m 'long and not cluster' $(PARALLEL) --durations=10
+test-long: install-applications
+	$(LONG_TESTS)
 
 # Tests on Ray wait much of the time, so those on the shared Ray run beside those that start their own.
-test-cluster: $(STAMP) $(STAMP)-applications
+test-cluster: install-applications
 	@$(MAKE) --jobs=$(WORKERS) --keep-going --output-sync --no-print-directory test-shared-ray test-own-ray
 
-# Two at a time and the longest first, so that no core is idle while the last tests on Ray finish.
-test-slow: $(STAMP) $(STAMP)-applications
-	@$(MAKE) --jobs=2 --keep-going --output-sync --no-print-directory \
-		test-shared-ray test-own-ray test-long test-seeds
+# Three lanes, with at most two Rays. The spare lane has a low priority, and gets the time in which the others wait.
+test-slow: install-applications
+	@$(MAKE) --jobs=3 --keep-going --output-sync --no-print-directory test-shared-ray second-lane spare-lane
 
-test-shared-ray: $(STAMP) $(STAMP)-applications
+# Makes the targets $(2) one after another with the command $(1), even if one fails.
+in_turn = status=0; for target in $(2); do $(1) $$target || status=1; done; exit $$status
+
+second-lane:
+	+@$(call in_turn,$(MAKE),test-own-ray test-other-long)
+
+spare-lane:
+	+@$(call in_turn,nice -n 15 $(MAKE),test-simulated test-seeds)
+
+# A test may get almost no time until the other lanes end.
+test-simulated: install-applications
+	$(LONG_TESTS) --timeout=3600 $(SIMULATED_TESTS)
+
+test-other-long: install-applications
+	$(LONG_TESTS) $(addprefix --ignore=,$(SIMULATED_TESTS))
+
+test-shared-ray: install-applications
 	@$(CLUSTER_TESTS) -k on_shared_ray
 
-test-own-ray: $(STAMP) $(STAMP)-applications
+test-own-ray: install-applications
 	@$(CLUSTER_TESTS) -k 'not on_shared_ray'
 
 # The quick tests and the release samples on the next Python. Those that import Ray or rocksdict are skipped.
 test-next:
-	$(MAKE) --no-print-directory test-without-ray VENV=.venv-next PYTHON=$(NEXT_PYTHON)
+	$(MAKE) $(NEXT) test-without-ray
 
 test-without-ray: $(STAMP)-without-ray
 	$(PYTEST) -m 'not long and not cluster' $(PARALLEL) -rfE --ignore=tests/releases

@@ -5,6 +5,7 @@ import re
 import shutil
 import subprocess
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -119,3 +120,19 @@ def test_range_pins_every_lower_bound_that_a_user_can_meet(checkout: Path) -> No
     pins = re.findall(r"([\w-]+)==([\d.]+)", run(checkout, "make", "--dry-run", "test-range"))
     assert set(pins) == set(bounds)
     assert {"ray", "redis", "ipykernel"} <= dict(pins).keys()
+
+
+@pytest.mark.long
+@needs_tools
+@pytest.mark.parametrize("failing", ["no step", "-k on_shared_ray", "not on_shared_ray", "--ignore", "3600", "--seeds"])
+def test_slow_tests_run_every_step_once_and_fail_if_any_does(failing: str, checkout: Path) -> None:
+    (programs := checkout / ".venv/bin").mkdir(parents=True)
+    for name in ("python", "rayraft"):
+        (programs / name).write_text(f'#!/bin/sh\necho "$*" >>steps\ncase "$*" in *"{failing}"*) exit 1; esac\n')
+        (programs / name).chmod(0o755)
+    for stamp in (".installed", ".installed-applications"):
+        (checkout / ".venv" / stamp).touch()
+    with nullcontext() if failing == "no step" else pytest.raises(subprocess.CalledProcessError):
+        run(checkout, "make", "test-slow")
+    steps = (checkout / "steps").read_text().splitlines()
+    assert len(steps) == len(set(steps)) == 5
