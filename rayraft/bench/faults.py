@@ -6,14 +6,16 @@ import signal
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Final
 
 import ray
 
+from rayraft.bench.load.barrier import temporary_actor
 from rayraft.bench.session import node_host_caller
 from rayraft.errors import NoQuorum
 from rayraft.lab.stats import clock
 from rayraft.ray.admin.cluster import Cluster
+from rayraft.ray.admin.deadlines import poll
 from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.replica import ReplicaStatus
 
@@ -98,19 +100,15 @@ def restartable_actor() -> Iterator[Callable[[], float]]:
     def restart() -> float:
         old, begin = ray.get(actor.pid.remote(), timeout=RECOVERY_TIMEOUT_SECONDS), clock()
         actor.die.remote()
-        while clock() < begin + RECOVERY_TIMEOUT_SECONDS:
+        for _ in poll(RECOVERY_TIMEOUT_SECONDS, POLL_INTERVAL_SECONDS):
             with contextlib.suppress(ray.exceptions.RayError):  # still restarting
                 if ray.get(actor.pid.remote(), timeout=1.0) != old:
                     break
-            time.sleep(POLL_INTERVAL_SECONDS)
         return clock() - begin
 
-    actor: Any = ray.remote(num_cpus=0, max_restarts=-1)(Bare).remote()
-    try:
+    with temporary_actor(Bare, max_restarts=-1) as actor:
         ray.get(actor.pid.remote(), timeout=RECOVERY_TIMEOUT_SECONDS)
         yield restart
-    finally:
-        ray.kill(actor)
 
 
 def _try_fetch_node_report(cluster: Cluster, node: int) -> NodeReport | None:

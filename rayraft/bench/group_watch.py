@@ -1,9 +1,8 @@
 """Look at each group before and after its load, to report where the calls went and what happened in between."""
 
 import contextlib
-import logging
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
@@ -11,6 +10,8 @@ from typing import Any, Final
 import ray
 
 from rayraft.bench.load.bottleneck import warn
+from rayraft.bench.observe import Reports, ReportsByShard, describe_group, look_at
+from rayraft.bench.report.groups import GroupDescription
 from rayraft.bench.report.paths import CallPath, disturbances
 from rayraft.client.handle import provider_of
 from rayraft.errors import RayraftError
@@ -20,58 +21,71 @@ from rayraft.ray.machines.placement import UNCONSTRAINED_PLACEMENT
 from rayraft.ray.private import is_ray_client
 from rayraft.ray.spec import NodeReport
 
-REPLY_TIMEOUT_SECONDS: Final = 10.0
 ADVICE: Final = "Its figures do not describe a steady group, so run the benchmark again."
-type Reports = Mapping[int, NodeReport | Exception]
-type ReportsByShard = Mapping[int, Reports]
-
-log = logging.getLogger("rayraft")
 
 
 @dataclass(slots=True)
-class _Watches:
+class Watch:
+    """What is known about the groups of one section."""
+
     kills_nodes: bool
     open: dict[str, tuple[Any, ReportsByShard]] = field(default_factory=dict)  # by name: the handle and its first look
     paths: list[CallPath] = field(default_factory=list)
+    descriptions: dict[object, GroupDescription] = field(default_factory=dict)
 
 
-_watches: Final[ContextVar[_Watches | None]] = ContextVar("watched_groups", default=None)
+_watch: Final[ContextVar[Watch | None]] = ContextVar("watched_groups", default=None)
 
 
 @contextlib.contextmanager
-def watch_groups(kills_nodes: bool = False) -> Iterator[list[CallPath]]:
-    """Collect the paths of the groups that this thread watches in the block, and warn of changes to those groups.
+def watch_groups(kills_nodes: bool = False) -> Iterator[Watch]:
+    """Collect what this thread learns about groups in the block, and warn of changes to those groups.
 
-    The list is complete when the block ends. With ``kills_nodes``, changes are the block's own work and are left out.
+    The paths are complete when the block ends. With ``kills_nodes``, changes are the block's own work and are left out.
     """
-    watches = _Watches(kills_nodes)
-    token = _watches.set(watches)
+    watch = Watch(kills_nodes)
     try:
-        yield watches.paths
-        for handle, _ in [*watches.open.values()]:  # a group that outlives the section
-            end_watch(handle)
+        with _watch.set(watch):
+            yield watch
+            for handle, _ in [*watch.open.values()]:  # a group that outlives the section
+                end_watch(handle)
     finally:
-        _watches.reset(token)
-        for message in disturbances(watches.paths):
+        for message in disturbances(watch.paths):
             warn(message, f"{message} {ADVICE}")
+
+
+def record_group(handle: Any, records: int | None = None, value_bytes: int | None = None) -> None:
+    """Add a group to the current section's results. A later call replaces it, unless the group was resharded.
+
+    Whatever happens to the group from the last such call on counts as a disturbance of its measurement.
+    """
+    begin_watch(handle)
+    if (watch := _watch.get()) is not None and (group := describe_group(handle, records, value_bytes)):
+        watch.descriptions[handle.name, group.shards] = group
+
+
+def record_description(group: GroupDescription | None) -> None:
+    """Add the result of `describe_group` to the current section's results."""
+    if (watch := _watch.get()) is not None and group is not None:
+        watch.descriptions[object()] = group
 
 
 def begin_watch(handle: Any) -> None:
     """Note the state of a group whose measurement begins now. Call it again after moving the leader on purpose."""
-    if (watches := _watches.get()) is not None and (before := _look(handle)):
-        watches.open[handle.name] = (handle, before)
+    if (watch := _watch.get()) is not None and (before := look_at(handle)):
+        watch.open[handle.name] = (handle, before)
 
 
 def end_watch(handle: Any) -> None:
     """Compare a group with its state at `begin_watch`, and add its path to the section's results."""
-    watches = _watches.get()
-    if watches is None or handle.name not in watches.open:
+    watch = _watch.get()
+    if watch is None or handle.name not in watch.open:
         return
-    _, before = watches.open.pop(handle.name)
+    _, before = watch.open.pop(handle.name)
     path = locate_group(before)
-    if not watches.kills_nodes:
-        path = replace(path, changes=find_changes(before, _look(handle)))
-    watches.paths.append(replace(path, client=client_machine(), transport=_transport(handle)))
+    if not watch.kills_nodes:
+        path = replace(path, changes=find_changes(before, look_at(handle)))
+    watch.paths.append(replace(path, client=client_machine(), transport=_transport(handle)))
 
 
 def locate_group(shards: ReportsByShard) -> CallPath:
@@ -131,18 +145,6 @@ def _machine(reports: Reports, node: int) -> str:
         return own.home.value or own.host
     known = (each.places[node] for each in reports.values() if isinstance(each, NodeReport) and node in each.places)
     return str(next(known, "an unknown machine"))
-
-
-def _look(handle: Any) -> ReportsByShard:
-    """Return the reports of the nodes, or nothing if they cannot be asked, which never fails a benchmark."""
-    try:
-        status = handle.cluster.status(REPLY_TIMEOUT_SECONDS)
-        shards = status if any(isinstance(each, Mapping) for each in status.values()) else {0: status}
-        is_known = any(isinstance(each, NodeReport) for reports in shards.values() for each in reports.values())
-        return shards if is_known else {}
-    except Exception as error:
-        log.debug("the benchmark cannot look at a group: %r", error)
-        return {}
 
 
 def client_machine() -> str:

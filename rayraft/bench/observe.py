@@ -2,15 +2,13 @@
 
 import contextlib
 import logging
-from collections.abc import Callable, Iterator, Mapping
-from contextvars import ContextVar
+from collections.abc import Callable, Mapping
 from dataclasses import asdict
 from typing import Any, Final
 from urllib.parse import urlsplit
 
 import ray
 
-from rayraft.bench.group_watch import REPLY_TIMEOUT_SECONDS, ReportsByShard, begin_watch
 from rayraft.bench.report.groups import GroupDescription
 from rayraft.errors import BadConfiguration, RayraftError
 from rayraft.ray.admin.actors import gather
@@ -20,35 +18,12 @@ from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.ray.spec import NodeReport, NodeSpec
 from rayraft.util.text import counted
 
+REPLY_TIMEOUT_SECONDS: Final = 10.0
+
+type Reports = Mapping[int, NodeReport | Exception]
+type ReportsByShard = Mapping[int, Reports]
+
 log = logging.getLogger("rayraft")
-_groups: Final[ContextVar[dict[object, GroupDescription] | None]] = ContextVar("measured_groups", default=None)
-
-
-@contextlib.contextmanager
-def collect_groups() -> Iterator[dict[object, GroupDescription]]:
-    """Collect the descriptions that this thread records in the block."""
-    groups: dict[object, GroupDescription] = {}
-    token = _groups.set(groups)
-    try:
-        yield groups
-    finally:
-        _groups.reset(token)
-
-
-def record_group(handle: Any, records: int | None = None, value_bytes: int | None = None) -> None:
-    """Add a group to the current section's results. A later call replaces it, unless the group was resharded.
-
-    Whatever happens to the group from the last such call on counts as a disturbance of its measurement.
-    """
-    begin_watch(handle)
-    if (groups := _groups.get()) is not None and (group := describe_group(handle, records, value_bytes)):
-        groups[handle.name, group.shards] = group
-
-
-def record_description(group: GroupDescription | None) -> None:
-    """Add the result of `describe_group` to the current section's results."""
-    if (groups := _groups.get()) is not None and group is not None:
-        groups[object()] = group
 
 
 def name_machines() -> dict[str, str]:
@@ -63,6 +38,18 @@ def name_machines() -> dict[str, str]:
             name = machine.name if machine.host == machine.name else f"{machine.name} ({machine.host})"
             machines[name] = counted(round(sum(cpus[node] for node in machine.ray_nodes)), "CPU")
     return machines
+
+
+def look_at(handle: Any) -> ReportsByShard:
+    """Return the reports of the nodes, or nothing if they cannot be asked, which never fails a benchmark."""
+    try:
+        status = handle.cluster.status(REPLY_TIMEOUT_SECONDS)
+        shards = status if any(isinstance(each, Mapping) for each in status.values()) else {0: status}
+        is_known = any(isinstance(each, NodeReport) for reports in shards.values() for each in reports.values())
+        return shards if is_known else {}
+    except Exception as error:
+        log.debug("the benchmark cannot look at a group: %r", error)
+        return {}
 
 
 def describe_group(handle: Any, records: int | None = None, value_bytes: int | None = None) -> GroupDescription | None:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from rayraft.archive.urls import normalize_url
+from rayraft.bench.group_watch import record_group
 from rayraft.bench.leader_placement import client_address, machine_order, move_leader_to, usable_machines
 from rayraft.bench.load.bottleneck import collect_warnings, warn
 from rayraft.bench.load.definition import ClientStyle, Load, LoadResult
@@ -17,7 +18,6 @@ from rayraft.bench.load.run import run_load
 from rayraft.bench.load.verifier import HISTORY_SAMPLE_INTERVAL, Verification, WriteVerifier
 from rayraft.bench.load.ycsb import ALL_WORKLOADS, PUT_ONLY_WORKLOAD, WORKLOADS, Workload
 from rayraft.bench.load.ycsb_config import WorkloadConfig
-from rayraft.bench.observe import record_group
 from rayraft.bench.peers.etcd_binary import check_etcd_path
 from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.session import DataDirSettings, machine_count, temporary_group

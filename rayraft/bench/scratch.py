@@ -25,23 +25,15 @@ _cluster_janitor = ContextVar[ClusterJanitor | None]("cluster_janitor", default=
 @contextlib.contextmanager
 def local_cleanup() -> Iterator[Janitor]:
     """Share one janitor among the block's directories. It deletes what is left of them when the block ends."""
-    with Janitor() as janitor:
-        token = _janitor.set(janitor)
-        try:
-            yield janitor
-        finally:
-            _janitor.reset(token)
+    with Janitor() as janitor, _janitor.set(janitor):
+        yield janitor
 
 
 @contextlib.contextmanager
 def cluster_cleanup() -> Iterator[None]:
     """Remove what is left of the block's groups and directories from the Ray cluster when the block ends."""
-    with contextlib.closing(ClusterJanitor()) as janitor:
-        token = _cluster_janitor.set(janitor)
-        try:
-            yield
-        finally:
-            _cluster_janitor.reset(token)
+    with contextlib.closing(ClusterJanitor()) as janitor, _cluster_janitor.set(janitor):
+        yield
 
 
 def temporary_group_name() -> str:

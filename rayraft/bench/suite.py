@@ -11,16 +11,15 @@ from rich.console import Console
 from rich.markup import escape
 
 from rayraft.bench.emulated import measured_round_trips
-from rayraft.bench.group_watch import watch_groups
+from rayraft.bench.group_watch import Watch, watch_groups
 from rayraft.bench.harness.section import Section, SectionFunction
 from rayraft.bench.load.bottleneck import collect_warnings
-from rayraft.bench.observe import collect_groups, name_machines
+from rayraft.bench.observe import name_machines
 from rayraft.bench.peers.etcd_binary import etcd_version
 from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
-from rayraft.bench.report.groups import GroupDescription, distinct
+from rayraft.bench.report.groups import distinct
 from rayraft.bench.report.metrics import Unit
-from rayraft.bench.report.paths import CallPath
 from rayraft.bench.report.report import Report
 from rayraft.bench.report.results import Results
 from rayraft.bench.section_keys import split_size, with_size
@@ -76,23 +75,16 @@ def _run_section(section: Section, nodes: int | None, plan: Plan, stage: Progres
     began = time.time()
     plan = replace(plan, nodes=nodes or plan.nodes, rate=plan.rate if "rate" in section.options else None)
     try:
-        with collect_warnings() as warnings, collect_groups() as recorded, watch_groups(section.kills_nodes) as paths:
+        with collect_warnings() as warnings, watch_groups(section.kills_nodes) as watch:
             results: Results = section.measure(section.with_fixed_options(plan), stage)
     except BaseException:
         if partial_results := stage.finished_so_far:
-            stage.finished_so_far = _annotate(partial_results, nodes, began, warnings, recorded.values(), paths)
+            stage.finished_so_far = _annotate(partial_results, nodes, began, warnings, watch)
         raise
-    return _annotate(results, nodes, began, warnings, recorded.values(), paths)
+    return _annotate(results, nodes, began, warnings, watch)
 
 
-def _annotate(
-    results: Results,
-    nodes: int | None,
-    began: float,
-    warnings: dict[str, str],
-    recorded: Iterable[GroupDescription],
-    paths: Iterable[CallPath],
-) -> Results:
+def _annotate(results: Results, nodes: int | None, began: float, warnings: dict[str, str], watch: Watch) -> Results:
     """Add what was observed while a section ran to its results."""
     title = f"{results.title} ({counted(nodes, 'node')})" if nodes else results.title
     samples = [metric.samples for metric in results.figures() if metric.samples is not None]
@@ -100,11 +92,11 @@ def _annotate(
     if (samples or rates) and not any((*samples, *rates)):
         advice = "" if "errors" in warnings else " Increase --seconds or --rate."
         warnings["no calls"] = f"No call completed, so nothing was measured.{advice}"
-    groups = distinct([recorded])
+    groups = distinct([watch.descriptions.values()])
     if any("tmpfs" in group.nodes.get("file_system", ()) for group in groups):
         warnings["tmpfs"] = "The data is on tmpfs, where fsync costs nothing. Choose a data directory on a disk."
     doubts, period = (*results.warnings, *warnings.values()), (began, time.time())
-    return replace(results, title=title, warnings=doubts, period=period, groups=tuple(groups), paths=tuple(paths))
+    return replace(results, title=title, warnings=doubts, period=period, groups=tuple(groups), paths=tuple(watch.paths))
 
 
 def _max_nodes(plan: Plan, names: Collection[str]) -> int:

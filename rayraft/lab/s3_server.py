@@ -10,16 +10,20 @@ import subprocess
 import time
 import urllib.request
 from collections.abc import Iterator
+from importlib.util import find_spec
 from pathlib import Path
 
 from rayraft.errors import BadConfiguration
 from rayraft.lab.janitor import Janitor
 from rayraft.lab.ports import reserve_port
+from rayraft.ray.embedding import preserve_env_vars
 
 BINARY_VARIABLE = "RAYRAFT_WEED"
 NOT_INSTALLED = f"SeaweedFS is not installed: put `weed` on the PATH, or set {BINARY_VARIABLE} to its location"
 START_TIMEOUT_SECONDS = 90.0
 HOST = "127.0.0.1"
+SEAWEEDFS_LABEL = "SeaweedFS (S3) on loopback"
+DIRECTORY_LABEL = "a local directory"  # the store of a run without the server
 _SERVICES = ("master", "volume", "filer", "s3")
 
 
@@ -145,3 +149,19 @@ class S3Server:
                 return
             time.sleep(0.1)
         raise RuntimeError(f"SeaweedFS did not start: see {self.directory / 'server.log'}")
+
+
+def can_run_s3_server() -> bool:
+    return find_weed() is not None and find_spec("obstore") is not None
+
+
+@contextlib.contextmanager
+def local_s3_server(directory: Path) -> Iterator[S3Server]:
+    """Run a server, and make it the only S3 endpoint of this process and of the processes that it starts."""
+    with S3Server(directory) as server:
+        inherited = [name for name in os.environ if name.startswith("AWS_")]
+        with preserve_env_vars([*inherited, *server.env]):
+            for name in inherited:
+                del os.environ[name]
+            os.environ.update(server.env)
+            yield server

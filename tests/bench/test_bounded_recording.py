@@ -51,7 +51,7 @@ def test_pooling_shows_a_tail_that_only_one_round_has() -> None:
 
 
 def test_pooling_does_not_expand_the_samples() -> None:
-    huge = Latency.from_histogram({1_000_000: 10**12}, 10**9, 0.001)
+    huge = Latency.of(Histogram({1_000_000: 10**12}, 10**9, 0.001))
     pooled = Latency.pooled([huge, huge])
     assert (pooled.count, pooled.mean, pooled.p999) == (2 * 10**12, pytest.approx(0.001), 0.001)
 

@@ -10,9 +10,10 @@ import pytest
 from rich.console import Console
 
 import rayraft
+from rayraft.bench.group_watch import record_description
 from rayraft.bench.load.run import run_load
 from rayraft.bench.notebook import NotebookReport
-from rayraft.bench.observe import describe_group, record_description
+from rayraft.bench.observe import describe_group
 from rayraft.bench.plan import Plan
 from rayraft.bench.report.compare import compare
 from rayraft.bench.report.groups import GroupDescription

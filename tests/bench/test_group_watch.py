@@ -64,24 +64,24 @@ def test_change_in_a_sharded_object_names_the_shard() -> None:
 
 
 def test_group_that_cannot_be_asked_afterward_counts_as_disturbed() -> None:
-    with watch_groups() as paths:
+    with watch_groups() as watch:
         begin_watch(group(reports()))
-    assert [path.changes for path in paths] == [("it stopped responding",)]
+    assert [path.changes for path in watch.paths] == [("it stopped responding",)]
 
 
 def test_moving_the_leader_on_purpose_is_no_disturbance() -> None:
     handle = group(reports(), reports(leader=2, term=2), reports(leader=2, term=2))
-    with watch_groups() as paths:
+    with watch_groups() as watch:
         begin_watch(handle)
         begin_watch(handle)
         end_watch(handle)
-    assert [(path.leaders, path.changes) for path in paths] == [(("m2",), ())]
+    assert [(path.leaders, path.changes) for path in watch.paths] == [(("m2",), ())]
 
 
 def test_section_that_kills_nodes_gets_no_warning() -> None:
-    with collect_warnings() as warnings, watch_groups(kills_nodes=True) as paths:
+    with collect_warnings() as warnings, watch_groups(kills_nodes=True) as watch:
         begin_watch(group(reports(), reports(lost=3)))
-    assert [path.machines for path in paths] == [("m1", "m2", "m3")]
+    assert [path.machines for path in watch.paths] == [("m1", "m2", "m3")]
     assert not warnings
 
 

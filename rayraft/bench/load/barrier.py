@@ -1,11 +1,12 @@
 """Start the clock of a load when all of its callers are ready, whether they are threads or Ray actors."""
 
 import asyncio
+import contextlib
 import math
 import sys
 import threading
 import time
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from itertools import count
 from operator import methodcaller
 from typing import Any, Final, NamedTuple
@@ -107,6 +108,16 @@ def in_event_loop(callers: Iterable[Awaitable[None]]) -> Callable[[Ready], None]
         await tasks
 
     return lambda ready: asyncio.run(together(ready))
+
+
+@contextlib.contextmanager
+def temporary_actor(cls: type, *arguments: Any, **options: Any) -> Iterator[Any]:
+    """Start an actor with Ray's ``options``. Kill it on exit, because an interrupt's traceback would keep it alive."""
+    actor = ray.remote(num_cpus=0, **options)(cls).remote(*arguments)
+    try:
+        yield actor
+    finally:
+        ray.kill(actor)
 
 
 class ActorRun(NamedTuple):

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 import ray
 from rocksdict import Options, Rdict, WriteOptions
 
+from rayraft.bench.load.barrier import temporary_actor
 from rayraft.bench.load.loops import pipelined_throughput
 from rayraft.raft.quorum import majority
 from rayraft.ray.process.priority import NICENESS, set_niceness
@@ -35,14 +36,9 @@ REPLICATED_WRITE_FOOTNOTE = (
 )
 
 
-@contextlib.contextmanager
-def start_baseline_actor(cls: type, *arguments: Any, threads: int = 1) -> Iterator[Any]:
+def start_baseline_actor(cls: type, *arguments: Any, threads: int = 1) -> contextlib.AbstractContextManager[Any]:
     """Start an actor. Ray spreads these actors across machines, like the nodes of a group."""
-    actor = ray.remote(num_cpus=0, scheduling_strategy="SPREAD", max_concurrency=threads)(cls).remote(*arguments)
-    try:
-        yield actor
-    finally:
-        ray.kill(actor)
+    return temporary_actor(cls, *arguments, scheduling_strategy="SPREAD", max_concurrency=threads)
 
 
 class EchoActor:

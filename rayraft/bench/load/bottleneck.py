@@ -20,11 +20,8 @@ _warnings: Final[ContextVar[dict[str, str] | None]] = ContextVar("bottleneck_war
 def collect_warnings() -> Iterator[dict[str, str]]:
     """Collect the warnings of all loads that this thread runs in the block: the first one for each cause."""
     warnings: dict[str, str] = {}
-    token = _warnings.set(warnings)
-    try:
+    with _warnings.set(warnings):
         yield warnings
-    finally:
-        _warnings.reset(token)
 
 
 def warn(cause: str, message: str) -> None:

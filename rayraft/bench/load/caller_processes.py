@@ -6,13 +6,14 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from operator import methodcaller
 from typing import Any
 
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from rayraft.bench.load.barrier import elapsed, run_actors
+from rayraft.bench.load.barrier import elapsed, run_actors, temporary_actor
 from rayraft.bench.load.loops import WARM_UP_CALLS, CallStats
 from rayraft.bench.load.verifier import HISTORY_SAMPLE_INTERVAL, Verification, WriteVerifier, version_in_value
 from rayraft.bench.load.ycsb import key_name
@@ -166,12 +167,9 @@ def start_callers(handle: Handle, count: int, keys: range, value_size: int, seed
     They run on this machine, like the load generator for etcd.
     """
     here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=True)
-    caller = ray.remote(num_cpus=0)(CallerProcess).options(scheduling_strategy=here)
-    actors = [caller.remote(keys[number::count], value_size, seed) for number in range(count)]
-    try:
+    start = partial(temporary_actor, CallerProcess, scheduling_strategy=here)
+    with contextlib.ExitStack() as stack:
+        actors = [stack.enter_context(start(keys[number::count], value_size, seed)) for number in range(count)]
         callers = CallerProcesses(actors)
         callers.connect(handle)
         yield callers
-    finally:
-        for actor in actors:
-            ray.kill(actor)

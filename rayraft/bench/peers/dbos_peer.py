@@ -17,7 +17,6 @@ from typing import Any, Final, NamedTuple
 
 from rayraft.bench.peers.processes import LOOPBACK, START_TIMEOUT_SECONDS, NotInstalled, PeerProcess, wait_until_up
 from rayraft.bench.peers.systems import LOAD_GENERATOR_DIR
-from rayraft.errors import RayraftError
 from rayraft.lab.environment import node_niceness
 from rayraft.lab.janitor import Janitor
 
@@ -41,25 +40,18 @@ def start_dbos(directory: Path) -> Iterator[WorkflowEngine]:
     if importlib.util.find_spec("dbos") is None:
         raise NotInstalled("DBOS is not installed (pip install 'rayraft[peers]'; it also needs Debian's postgresql)")
     application, log = PeerProcess(), directory / "dbos" / "stderr.log"
-
-    def ask(**question: Any) -> Any:
-        try:
-            return application.ask(question)
-        except OSError, ValueError:
-            raise RayraftError(f"DBOS failed: {log.read_text().strip()[-500:]}") from None
-
     with contextlib.ExitStack() as stack:
         application.start(
             [sys.executable, str(LOAD_GENERATOR_DIR / "dbos_load.py")], log, as_client=True, env=_isolated_environment()
         )
         stack.callback(application.end, log.parent)
         url, server = stack.enter_context(start_postgres(directory))
-        ask(url=url)
+        application.ask({"url": url})
         yield WorkflowEngine(
             f"DBOS {version('dbos')} on {server}",
-            lambda count: ask(load="steps", count=count),
-            lambda count: tuple(ask(load="runs", count=count)),
-            lambda count: tuple(ask(load="bulk", count=count)),
+            lambda count: application.ask({"load": "steps", "count": count}),
+            lambda count: tuple(application.ask({"load": "runs", "count": count})),
+            lambda count: tuple(application.ask({"load": "bulk", "count": count})),
         )
 
 

@@ -80,12 +80,6 @@ def _serve(
         with socket.create_connection((LOOPBACK, int(port))):
             return True
 
-    def ask(load: dict[str, Any]) -> Any:
-        try:
-            return client.ask(load)
-        except OSError, ValueError:  # it has exited
-            raise RayraftError(f"the {name} client failed: {log.read_text().strip()[-500:]}") from None
-
     with contextlib.ExitStack() as stack:
         for process in server, client:
             stack.callback(process.end, directory)
@@ -98,10 +92,10 @@ def _serve(
         command = [sys.executable, outside_load.__file__, *client_arguments(address)]
         commands.append(client.start(command, log, as_client=True, env=env))
         try:
-            _run_load(ask, LoadShape(1), 16, 1, 0.0)
+            _run_load(client.ask, LoadShape(1), 16, 1, 0.0)
         except RayraftError as error:
             raise NotInstalled(str(error)) from None
-        yield PeerSystem(name, version, commands, partial(_run_load, ask))
+        yield PeerSystem(name, version, commands, partial(_run_load, client.ask))
 
 
 def _run_load(

@@ -74,7 +74,7 @@ class PeerProcess:
         if sync_delay:
             command = [*command_prefix(sync_delay), *command]
         words = command if as_client else ["nice", "-n", str(node_niceness() - os.nice(0)), *command]
-        self._janitor = Janitor()
+        self._janitor, self._log = Janitor(), log
         with open(log, "w") as file:
             pipe = subprocess.PIPE
             self._process = subprocess.Popen(words, stdin=pipe, stdout=pipe, stderr=file, text=True, env=env)
@@ -82,9 +82,12 @@ class PeerProcess:
         return shlex.join(words)
 
     def ask(self, question: dict[str, Any]) -> Any:
-        """Send a JSON line to the member's stdin and return its reply."""
-        print(json.dumps(question), file=self._process.stdin, flush=True)
-        return json.loads(self._process.stdout.readline())
+        """Send a JSON line to the member's stdin and return its reply. Raises RayraftError if it has exited."""
+        try:
+            print(json.dumps(question), file=self._process.stdin, flush=True)
+            return json.loads(self._process.stdout.readline())
+        except OSError, ValueError:
+            raise RayraftError(f"{self._log.parent.name} failed: {self._log.read_text().strip()[-500:]}") from None
 
     def pid(self) -> int:
         return int(self._process.pid)

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 import ray
 from rich.markup import escape
 
+from rayraft.bench.load.barrier import temporary_actor
 from rayraft.bench.peers.processes import NotInstalled, PeerCluster, wait_until_up
 from rayraft.bench.peers.systems import CLIENT_TIMEOUT_SECONDS
 from rayraft.bench.plan import Plan
@@ -236,9 +237,6 @@ class ActorClient(StoreClient):
 
 @contextlib.contextmanager
 def start_plain_actor(place: Place) -> Iterator[PeerStore]:
-    actor = ray.remote(num_cpus=0)(PlainActor).options(**place.options()).remote()
     note = "actor: a dictionary in one plain Ray actor. It has no replica and no disk, so a crash loses everything"
-    try:
+    with temporary_actor(PlainActor, **place.options()) as actor:
         yield PeerStore(ActorClient(actor), note, lambda: ray.get(actor.cpu_seconds.remote()))
-    finally:
-        ray.kill(actor)

@@ -41,6 +41,7 @@ from rayraft.bench.peers.etcd_client import build_etcd_client
 from rayraft.bench.peers.processes import PEER_CLUSTER_SIZE, NotInstalled, PeerCluster, wait_until_up
 from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
+from rayraft.bench.report.histogram import Histogram
 from rayraft.bench.report.metrics import Latency
 from rayraft.bench.session import node_reports
 from rayraft.client.handle import Handle
@@ -130,7 +131,7 @@ def parse_stats(printed: dict[str, Any], shape: LoadShape) -> CallStats:
     """Parse a load generator's output. Every put in a transaction is counted, with the transaction's latency."""
     puts = shape.puts_per_call
     buckets = {int(nanoseconds): count * puts for nanoseconds, count in printed["histogram"].items()}
-    latency = Latency.from_histogram(buckets, printed["total"] * puts, printed["max"])
+    latency = Latency.of(Histogram(buckets, printed["total"] * puts, printed["max"]))
     return CallStats(latency.count / printed["seconds"], latency, {"failed": printed["errors"]}, printed.get("late", 0))
 
 

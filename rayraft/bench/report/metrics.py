@@ -4,7 +4,7 @@ import enum
 import functools
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict, dataclass, field
 from statistics import median
 from typing import Any, Final
@@ -166,11 +166,6 @@ class Latency:
     def of(cls, histogram: Histogram) -> Latency:
         """Return the statistics of a histogram. The percentiles have three significant digits; the rest is exact."""
         return cls._summarize(histogram, histogram.percentiles)
-
-    @classmethod
-    def from_histogram(cls, buckets: Mapping[int, int], total: float, highest: float) -> Latency:
-        """Return the statistics of samples counted by nanoseconds, given their exact sum and maximum in seconds."""
-        return cls.of(Histogram(buckets, total, highest))
 
     @classmethod
     def pooled(cls, parts: Iterable[Latency]) -> Latency:

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 import ray
 
+from rayraft.bench.load.barrier import temporary_actor
 from rayraft.bench.load.loops import measure_in_coroutines, measure_interleaved
 from rayraft.bench.peers.processes import NotInstalled
 from rayraft.bench.peers.systems import kazoo_lock
@@ -173,11 +174,8 @@ class LockHolderActor:
 
 def _measure_lock_failover(coord: Handle) -> float:
     """Return the seconds from killing a lock's holder until this process acquires the lock."""
-    holder = ray.remote(num_cpus=0)(LockHolderActor).remote()
-    try:
+    with temporary_actor(LockHolderActor) as holder:
         return _time_takeover(Lock(coord, "deadly"), holder)
-    finally:
-        ray.kill(holder)  # the traceback of an interrupt would keep it alive
 
 
 def _time_takeover(lock: Lock, holder: Any) -> float:

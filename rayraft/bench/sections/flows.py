@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import ray
 
+from rayraft.bench.load.barrier import temporary_actor
 from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.report.metrics import (
     Latency,
@@ -136,14 +137,11 @@ def _time_call(call: Any) -> float:
 
 def _measure_worker_kill(coord: Handle, name: str) -> float:
     """Return the seconds from killing a run's worker until this process has taken over and run the next step."""
-    worker = ray.remote(num_cpus=0, max_concurrency=2)(WorkflowWorkerActor).remote()
-    try:
+    with temporary_actor(WorkflowWorkerActor, max_concurrency=2) as worker:
         worker.work.remote(coord, name)
         _wait_for_steps(run := Flow(coord, name, run_until_takeover))
         threading.Timer(0.1, worker.__ray_call__.remote, [kill_own_process]).start()  # once this process is waiting
         return float(run.result())
-    finally:
-        ray.kill(worker)  # the traceback of an interrupt would keep it alive
 
 
 def _wait_for_steps(run: Flow) -> None:

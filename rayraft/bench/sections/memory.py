@@ -1,7 +1,6 @@
 """Resource usage: memory and disk, write amplification, and the cost of idle groups."""
 
 import contextlib
-import os
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -21,6 +20,7 @@ from rayraft.bench.report.results import Results, Row
 from rayraft.bench.sections.sharding import SHARDED_TIMEOUTS
 from rayraft.bench.session import call_on_node_host, node_reports
 from rayraft.client.handle import Handle
+from rayraft.lab.cpu import process_cpu_seconds
 from rayraft.ray.discovery.names import find_supervisor
 from rayraft.ray.machines.machine_tasks import submit_on_machine
 from rayraft.ray.machines.placement import MACHINE_LABEL, machines_of
@@ -205,9 +205,9 @@ def _measure_local_resource_usage(
     processes = {supervisor} if _cmdline(supervisor).startswith(ACTOR_PROCESS_TITLES[-1]) else set()
     for process in nodes:
         processes |= _process_chain(process)
-    before, begin = sum(map(_cpu_seconds, processes)), time.monotonic()
+    before, begin = sum(map(process_cpu_seconds, processes)), time.monotonic()
     time.sleep(seconds)
-    cores = (sum(map(_cpu_seconds, processes)) - before) / (time.monotonic() - begin)
+    cores = (sum(map(process_cpu_seconds, processes)) - before) / (time.monotonic() - begin)
     return MachineResourceUsage(
         machine, len(nodes), cores, sum(_read_proc_counter(pid, "smaps_rollup", "Pss:") << 10 for pid in processes)
     )
@@ -227,9 +227,3 @@ def _cmdline(process: int) -> str:
         return Path(f"/proc/{process}/cmdline").read_text()
     except OSError:
         return ""
-
-
-def _cpu_seconds(process: int) -> float:
-    """Return the CPU time that a process has used, in seconds."""
-    threads = os.listdir(f"/proc/{process}/task")
-    return sum(int(Path(f"/proc/{process}/task/{one}/schedstat").read_text().split()[0]) for one in threads) / 1e9

@@ -1,7 +1,7 @@
 """Find a group's peak throughput by doubling the number of caller processes until it stops rising."""
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from itertools import cycle, islice
 from operator import methodcaller
@@ -10,14 +10,14 @@ from typing import Any, Final
 import ray
 
 from rayraft.bench.leader_placement import client_address, usable_machines
-from rayraft.bench.load.barrier import run_actors
+from rayraft.bench.load.barrier import run_actors, temporary_actor
 from rayraft.bench.load.bottleneck import collect_warnings, warn
-from rayraft.bench.load.definition import ClientStyle, Load
+from rayraft.bench.load.definition import ClientStyle
 from rayraft.bench.load.limits import PeakRound, needs_more_callers
 from rayraft.bench.load.usage import Usage, read_counters
 from rayraft.bench.plan import GroupUnderTest, Plan
 from rayraft.bench.progress import ProgressDisplay
-from rayraft.bench.sections.processes import LoadGeneratorActor
+from rayraft.bench.sections.processes import LoadGeneratorActor, prepare_in_processes
 from rayraft.bench.session import REMOTE_TASK_TIMEOUT_SECONDS, node_reports
 from rayraft.ray.machines.placement import Machine, Place
 from rayraft.util.text import counted
@@ -41,13 +41,14 @@ def measure_peak(plan: Plan, stage: ProgressDisplay, target: GroupUnderTest) -> 
                 break
             with stage.phase(f"{counted(plan.nodes, 'node')}: peak throughput with {counted(count, 'caller process')}"):
                 for place in islice(places, count - len(callers)):
-                    callers.append(stack.enter_context(_start_caller(target.handle.name, place)))
+                    start = temporary_actor(LoadGeneratorActor, target.handle.name, **place.options())
+                    callers.append(stack.enter_context(start))
                 seconds = ROUND_FRACTION * plan.seconds
                 load = target.put_only_load(ClientStyle.PIPELINED, plan.outstanding, seconds=seconds, among=count)
                 if plan.warmup:
-                    _prepare(callers, replace(load, seconds=plan.warmup), plan.put_value_bytes)
+                    prepare_in_processes(callers, replace(load, seconds=plan.warmup), plan.put_value_bytes)
                     ray.get([caller.run.remote() for caller in callers])
-                _prepare(callers, load, plan.put_value_bytes)
+                prepare_in_processes(callers, load, plan.put_value_bytes)
                 rounds.append(_measure_round(target, callers))
                 intact &= all(each.intact for each in ray.get([caller.verify.remote() for caller in callers]))
     # The callers have overwritten the records with values that this process's verifier does not know.
@@ -65,19 +66,6 @@ def caller_places(machines: Sequence[Machine], client: str, leader: Place, homes
     own = [machine.place for machine in candidates if machine.address == client]
     others = [machine.place for machine in candidates if machine.address != client]
     return [*own, *([place for place in others if place not in homes] or others)]
-
-
-@contextlib.contextmanager
-def _start_caller(group: str, place: Place) -> Iterator[Any]:
-    caller = ray.remote(num_cpus=0)(LoadGeneratorActor).options(**place.options()).remote(group)
-    try:
-        yield caller
-    finally:
-        ray.kill(caller)
-
-
-def _prepare(callers: Sequence[Any], load: Load, value_size: int) -> None:
-    ray.get([caller.prepare.remote(replace(load, first=number), value_size) for number, caller in enumerate(callers)])
 
 
 def _measure_round(target: GroupUnderTest, callers: Sequence[Any]) -> PeakRound:

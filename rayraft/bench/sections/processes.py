@@ -4,6 +4,7 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
+from itertools import batched
 from operator import methodcaller
 from typing import Any, Final
 
@@ -145,8 +146,13 @@ def processes(plan: Plan, stage: ProgressDisplay) -> Results:
     return process_results(plan.put_value_bytes, [*crowds, replace(crowd, clients=count, links=links)])
 
 
-def _run_load_in_processes(loaders: list[Any], load: Load, value_size: int) -> list[ClientProcessResult]:
+def prepare_in_processes(loaders: Sequence[Any], load: Load, value_size: int) -> None:
+    """Give each `LoadGeneratorActor` its share of the keys."""
     ray.get([one.prepare.remote(replace(load, first=number), value_size) for number, one in enumerate(loaders)])
+
+
+def _run_load_in_processes(loaders: list[Any], load: Load, value_size: int) -> list[ClientProcessResult]:
+    prepare_in_processes(loaders, load, value_size)
     return _run_and_verify(loaders, methodcaller("run"))
 
 
@@ -164,14 +170,12 @@ def _run_clients(plan: Plan, stage: ProgressDisplay, loaders: list[Any], keys: r
     with stage.phase(f"Connecting {counted(len(keys), 'client')}", len(keys)) as phase:
         ray.get([loader.prepare_clients.remote(plan.put_value_bytes, plan.seed) for loader in loaders])
         shares = [(loader, keys[number :: len(loaders)]) for number, loader in enumerate(loaders)]
-        connected, pending = (
-            0,
-            [
-                loader.connect_clients.remote(own[first : first + CONNECTING_AT_ONCE])
-                for loader, own in shares
-                for first in range(0, len(own), CONNECTING_AT_ONCE)
-            ],
-        )
+        connected = 0
+        pending = [
+            loader.connect_clients.remote(some)
+            for loader, own in shares
+            for some in batched(own, CONNECTING_AT_ONCE, strict=False)
+        ]
         while pending:
             [finished], pending = ray.wait(pending)
             connected += ray.get(finished)

@@ -9,12 +9,12 @@ from typing import Any, Final
 import ray
 
 from rayraft.bench.emulated import measured_round_trips
+from rayraft.bench.group_watch import record_group
 from rayraft.bench.load.definition import ClientStyle
 from rayraft.bench.load.loops import measure_in_threads
 from rayraft.bench.load.run import run_with_action
 from rayraft.bench.load.verifier import Verification
 from rayraft.bench.load.ycsb import key_name
-from rayraft.bench.observe import record_group
 from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.report.metrics import Latency, Metric, count_metric, duration_metric, rate_metric, throughput_ratio

@@ -19,11 +19,12 @@ from typing import Final, TypeVar
 import ray
 from rich.console import Console
 
+from rayraft.bench.group_watch import record_description
 from rayraft.bench.harness.runner import alternate
 from rayraft.bench.load.definition import ClientStyle
 from rayraft.bench.load.loops import measure_interleaved
 from rayraft.bench.load.run import run_load
-from rayraft.bench.observe import describe_group, record_description
+from rayraft.bench.observe import describe_group
 from rayraft.bench.plan import GroupUnderTest, Plan
 from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.report.groups import GroupDescription

@@ -9,10 +9,10 @@ from typing import Any, Final
 
 import cloudpickle
 
-from rayraft.bench.group_watch import begin_watch
+from rayraft.bench.group_watch import begin_watch, record_description
 from rayraft.bench.load.bottleneck import check_errors, collect_warnings, warn
 from rayraft.bench.load.loops import CallStats, collect_as_completed, measure_in_coroutines, measure_open_loop
-from rayraft.bench.observe import describe_group, record_description
+from rayraft.bench.observe import describe_group
 from rayraft.bench.plan import Plan
 from rayraft.bench.progress import Phase, ProgressDisplay
 from rayraft.bench.report.metrics import count_metric, rate_metric

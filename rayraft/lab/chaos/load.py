@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from rayraft.lab.cpu import cpu_ticks
+from rayraft.lab.threads import in_background
 from rayraft.util.locks import new_lock
 
 SHARE_FILE: Final = "share"
@@ -66,14 +67,10 @@ class LoadController:
     @contextlib.contextmanager
     def adapting(self) -> Iterator[None]:
         """Adapt the share during the block. Outside it, the load is minimal."""
-        stop = threading.Event()
-        thread = threading.Thread(target=self._adapt, args=(stop,), daemon=True)
-        thread.start()
         try:
-            yield
+            with in_background(self._adapt):
+                yield
         finally:
-            stop.set()
-            thread.join()
             self._share, self._surge_until = MIN_SHARE, 0.0
             self._publish()
 

@@ -32,11 +32,12 @@ from rayraft.lab.chaos.schedule import (
     random_schedule,
     repeated_schedule,
 )
-from rayraft.lab.chaos.station import BULK_CLIENT_SUFFIX, ClientPlan, start_daemon_thread
+from rayraft.lab.chaos.station import BULK_CLIENT_SUFFIX, ClientPlan
 from rayraft.lab.chaos.testbed import certificates, disks
 from rayraft.lab.chaos.testbed.delay import NO_DELAY, Delay
 from rayraft.lab.chaos.testbed.machines import HEAD, BedError, Machines, RayOptions
 from rayraft.lab.chaos.work import count_worker_actions
+from rayraft.lab.threads import in_background
 from rayraft.ray.admin.deadlines import FOREVER, deadline
 from rayraft.ray.settings import Settings
 from rayraft.replica.log_sync import FORCE_BACKGROUND_ENV_VAR
@@ -329,21 +330,16 @@ def describe_round_trips(round_trips_ms: Mapping[str, float]) -> str:
 @contextlib.contextmanager
 def _poll_journals_in_background(group: Group, console: Console, line: Callable[[], str]) -> Iterator[None]:
     """Poll the clients' and nodes' records in a background thread. On a terminal, show ``line()`` as a live status."""
-    stop, status = threading.Event(), console.status("Starting", refresh_per_second=1 / JOURNAL_POLL_SECONDS)
+    status = console.status("Starting", refresh_per_second=1 / JOURNAL_POLL_SECONDS)
 
-    def poll() -> None:
+    def poll(stop: threading.Event) -> None:
         while not stop.wait(JOURNAL_POLL_SECONDS):
             group.poll()
             if console.is_terminal:
                 status.update(line())
 
-    with status if console.is_terminal else contextlib.nullcontext():
-        thread = start_daemon_thread(poll)
-        try:
-            yield
-        finally:
-            stop.set()
-            thread.join()
+    with status if console.is_terminal else contextlib.nullcontext(), in_background(poll):
+        yield
 
 
 def _status_line(group: Group, nemesis: Nemesis, origin: float, until: float) -> str:

@@ -22,6 +22,7 @@ from rayraft.lab.chaos.load import Throttle
 from rayraft.lab.chaos.records import Call, Journal, NodeObservation
 from rayraft.lab.chaos.testbed.machines import selector
 from rayraft.lab.history import Kind, Operation
+from rayraft.lab.threads import start_daemon_thread
 from rayraft.ray.admin.cluster import find_cluster
 from rayraft.ray.discovery.names import shard_number_of
 from rayraft.ray.sharding.cluster import groups_of
@@ -95,12 +96,6 @@ def connect(group: str, timeout_s: float, gateway: GatewayAccess | None = None) 
             return connect_to_object(url, timeout=timeout_s, token=gateway.token, ca_file=gateway.ca_file)
         except Exception:
             time.sleep(backoff.next_jittered())
-
-
-def start_daemon_thread(target: Callable[..., None], *arguments: Any) -> threading.Thread:
-    thread = threading.Thread(target=target, args=arguments, daemon=True)
-    thread.start()
-    return thread
 
 
 class Clients:

@@ -25,15 +25,9 @@ from rayraft.coordination.queues import Queue
 from rayraft.errors import CommandTimeout, RayraftError
 from rayraft.lab.chaos.load import Throttle
 from rayraft.lab.chaos.records import Journal, WorkRecord
-from rayraft.lab.chaos.station import (
-    STOP_SIGNAL_FILE,
-    GatewayAccess,
-    connect,
-    gateway_for,
-    start_daemon_thread,
-    start_on_each_machine,
-)
+from rayraft.lab.chaos.station import STOP_SIGNAL_FILE, GatewayAccess, connect, gateway_for, start_on_each_machine
 from rayraft.lab.chaos.testbed.machines import selector
+from rayraft.lab.threads import start_daemon_thread
 from rayraft.ray.settings import Settings
 from rayraft.ray.startup.start import start
 from rayraft.ray.typed_handles import Coordinator, Handle

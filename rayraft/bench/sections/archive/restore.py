@@ -15,8 +15,9 @@ from rayraft.archive.chain import Chain
 from rayraft.archive.records import ArchivedSnapshot
 from rayraft.archive.urls import open_bucket
 from rayraft.bench.faults import wait_until_caught_up
+from rayraft.bench.group_watch import record_group
+from rayraft.bench.load.barrier import temporary_actor
 from rayraft.bench.load.verifier import WriteVerifier
-from rayraft.bench.observe import record_group
 from rayraft.bench.plan import NO_AUTO_SNAPSHOT_SETTINGS, Plan
 from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.scratch import temporary_group_name
@@ -133,16 +134,13 @@ class SnapshotLoader:
 
 def time_baseline(plan: Plan, stage: ProgressDisplay, url: str, snapshot: ArchivedSnapshot, at: list[Place]) -> float:
     """Return the time for one running process per node to download, sync and load the snapshot, all at once."""
-    with replace(plan.disks, keep=False).directory() as directory, stage.phase("Baseline: downloading and loading"):
-        loaders: list[Any] = [ray.remote(num_cpus=0, **place.options())(SnapshotLoader).remote() for place in at]
-        try:
-            ray.get([loader.prepare.remote(url, snapshot, str(directory)) for loader in loaders])
-            begin = clock()
-            ray.get([loader.download_and_load.remote() for loader in loaders])
-            return clock() - begin
-        finally:
-            for loader in loaders:
-                ray.kill(loader)
+    with contextlib.ExitStack() as stack, stage.phase("Baseline: downloading and loading"):
+        directory = stack.enter_context(replace(plan.disks, keep=False).directory())
+        loaders = [stack.enter_context(temporary_actor(SnapshotLoader, **place.options())) for place in at]
+        ray.get([loader.prepare.remote(url, snapshot, str(directory)) for loader in loaders])
+        begin = clock()
+        ray.get([loader.download_and_load.remote() for loader in loaders])
+        return clock() - begin
 
 
 def measure_restore(plan: Plan, stage: ProgressDisplay, url: str) -> tuple[RestoreTimes, bool]:

@@ -13,7 +13,7 @@ from rayraft.bench.plan import Plan
 from rayraft.bench.scratch import call_after_groups_end, scratch_directory
 from rayraft.lab.janitor import Janitor
 from rayraft.lab.local_ray import starts_ray
-from rayraft.lab.scratch_store import DIRECTORY_LABEL, SEAWEEDFS_LABEL, can_run_s3_server, local_s3_server
+from rayraft.lab.s3_server import DIRECTORY_LABEL, SEAWEEDFS_LABEL, can_run_s3_server, local_s3_server
 
 
 @contextlib.contextmanager

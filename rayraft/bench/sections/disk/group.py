@@ -18,8 +18,8 @@ from typing import Any, Final
 import ray
 
 from rayraft.bench.faults import wait_until_caught_up
+from rayraft.bench.group_watch import record_group
 from rayraft.bench.load.loops import measure_interleaved
-from rayraft.bench.observe import record_group
 from rayraft.bench.plan import Plan
 from rayraft.bench.scratch import temporary_group_name
 from rayraft.bench.sections.disk.process_memory import MemorySampler

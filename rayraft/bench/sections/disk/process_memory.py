@@ -7,6 +7,8 @@ from pathlib import Path
 from time import thread_time
 from typing import Final, NamedTuple
 
+from rayraft.lab.threads import in_background
+
 MIN_SAMPLE_INTERVAL_SECONDS: Final = 0.1
 MAX_SAMPLING_CPU_FRACTION: Final = 0.02  # sampling a large child is slow, and must not distort other measurements
 
@@ -59,19 +61,12 @@ class MemorySampler:
 
     @contextlib.contextmanager
     def running(self) -> Iterator[MemorySampler]:
-        stop = threading.Event()
-
-        def sample_until_stopped() -> None:
-            cost = 0.0
-            while not stop.wait(max(MIN_SAMPLE_INTERVAL_SECONDS, cost / MAX_SAMPLING_CPU_FRACTION)):
-                begin = thread_time()
-                self.sample()
-                cost = thread_time() - begin
-
-        thread = threading.Thread(target=sample_until_stopped, daemon=True)
-        thread.start()
-        try:
+        with in_background(self._sample_until):
             yield self
-        finally:
-            stop.set()
-            thread.join()
+
+    def _sample_until(self, stop: threading.Event) -> None:
+        cost = 0.0
+        while not stop.wait(max(MIN_SAMPLE_INTERVAL_SECONDS, cost / MAX_SAMPLING_CPU_FRACTION)):
+            begin = thread_time()
+            self.sample()
+            cost = thread_time() - begin

@@ -20,7 +20,7 @@ from rayraft.lab.chaos.archive.cluster import ClusterFailed, DisposableCluster
 from rayraft.lab.chaos.archive.driver import KILL_LEADER, TAKE_SNAPSHOT
 from rayraft.lab.chaos.archive.journal import RestoredState, read_replies
 from rayraft.lab.chaos.archive.schedule import Disaster, Round
-from rayraft.lab.scratch_store import DIRECTORY_LABEL, SEAWEEDFS_LABEL, can_run_s3_server, local_s3_server
+from rayraft.lab.s3_server import DIRECTORY_LABEL, SEAWEEDFS_LABEL, can_run_s3_server, local_s3_server
 from rayraft.ray.settings import Settings
 
 DEFAULT_UPLOAD_SECONDS: Final = 1.0
