@@ -63,7 +63,6 @@ class FakeCluster:
             "_put_latency": lambda _: 0.01,
             "call_on_node_host": lambda _node, _function, *pid: pid and self._cpu_seconds(),
             "run_load": self._run_load,
-            "run_on_rayraft": lambda _, *load: self._run("rayraft", *load),
             "start_callers": lambda *_: nullcontext(callers),
             "measure_one_caller": lambda plan, *_: SizeSummary(
                 plan.nodes, 1, 0.002, 0.004, SAMPLES, "m2", "m2", False, 0.001, 0.0005

@@ -6,14 +6,17 @@ from typing import Any
 
 import pytest
 
-from rayraft.bench.harness.group_loads import run_on_rayraft
+from rayraft.bench.harness.group_loads import GroupLoads
+from rayraft.bench.load.definition import ClientStyle, Load
 from rayraft.bench.load.loops import CallStats
+from rayraft.bench.load.run import run_load
 from rayraft.bench.load.verifier import WriteVerifier
+from rayraft.bench.load.ycsb import GET_ONLY_WORKLOAD, PUT_ONLY_WORKLOAD
 from rayraft.bench.peers.systems import LoadShape, Systems
 from rayraft.bench.plan import Plan
 from rayraft.bench.sections.network import Layout, batch_scenarios, caller_scenarios, network_results
 from rayraft.errors import Overloaded
-from tests.bench.support import metrics, rounds_of
+from tests.bench.support import Store, metrics, rounds_of
 
 LAYOUT = Layout({"m2": 0.005, "m3": 0.005, "m4": 0.02}, "m2", client_is_separate=True)
 
@@ -71,7 +74,7 @@ def test_load_clients_record_each_call_in_the_history_and_count_errors_by_type()
 
     def run(reads: bool) -> CallStats:
         shape = LoadShape(4, reads=reads, pause_seconds=0.002)
-        while not (calls := run_on_rayraft(target, shape, 16, 4, 0.02)).latency.count + calls.error_count:
+        while not (calls := GroupLoads(target).run(shape, 0.02)).latency.count + calls.error_count:
             pass  # on a busy computer, the time can be up before the first call
         return calls
 
@@ -83,3 +86,13 @@ def test_load_clients_record_each_call_in_the_history_and_count_errors_by_type()
 
     handle.put = reject
     assert set(run(reads=False).errors) == {"Overloaded"}
+
+
+@pytest.mark.parametrize("reads", [False, True])
+def test_each_caller_pauses_before_every_call(reads: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    pauses: list[float] = []
+    monkeypatch.setattr("rayraft.bench.load.run.time", SimpleNamespace(sleep=pauses.append, process_time=float))
+    workload = GET_ONLY_WORKLOAD if reads else PUT_ONLY_WORKLOAD
+    run_load(Store(), Load(workload, 4, ClientStyle.CLOSED, 2, operations=10, pause_seconds=0.5), WriteVerifier(16))
+    assert len(pauses) == 10
+    assert all(0 <= each <= 0.5 for each in pauses)

@@ -50,6 +50,7 @@ class Load:
     first: int = 0
     among: int | None = None  # None: this is the only process
     rate: float | None = None  # if set, operations arrive in an open loop at this rate; needs the pipelined style
+    pause_seconds: float = 0.0  # in the closed style, each thread pauses for up to this long before a call
 
     def __post_init__(self) -> None:
         for name in ("records", "width", "batch", "seconds", "operations", "rate"):

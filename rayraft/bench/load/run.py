@@ -240,9 +240,12 @@ class Writer:
 
     def _put_call_generator(self) -> CallGenerator:
         run, put, error = self._load_run, self._put, None
+        pause = self._load.pause_seconds
         for puts in self._prepared_put_sets:
             begins, ends = list[float](), list[float]()
             for call in zip(puts.key_names, puts.values, strict=True):
+                if pause:
+                    time.sleep(random.uniform(0, pause))
                 begins.append(clock())
                 _, error = yield put, call
                 ends.append(clock())
@@ -255,7 +258,10 @@ class Writer:
 
     def _mixed_call_generator(self, drawn: Iterator[tuple[Operation, int]], due: float | None = None) -> CallGenerator:
         verifier, key_name, error = self._verifier, self._verifier.key_name, None
+        pause = self._load.pause_seconds
         for operation, key in drawn:
+            if pause:
+                time.sleep(random.uniform(0, pause))
             begin = sent = clock()
             if operation in READ_OPERATIONS:
                 oldest = verifier.oldest_readable_version(key)

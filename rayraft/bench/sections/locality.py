@@ -9,7 +9,7 @@ from functools import partial
 from typing import Final
 
 from rayraft.bench.group_watch import begin_watch
-from rayraft.bench.harness.group_loads import run_on_rayraft
+from rayraft.bench.harness.group_loads import GroupLoads
 from rayraft.bench.harness.runner import ROUND_SECONDS, Rounds, Scenario, round_details, run_scenarios
 from rayraft.bench.harness.table import LATENCY_FIELDS, Table
 from rayraft.bench.load.loops import CallStats
@@ -50,21 +50,22 @@ def locality(plan: Plan, stage: ProgressDisplay) -> Results:
         following_plan.preloaded_group(stage, placement=[machine.name for machine in machines]) as target,
         start_peers(target.handle, plan, stage, ETCD) as peers,
     ):
+        ours = GroupLoads(target)
         with stage.phase("Waiting for the leader to follow the caller"):
-            before, moved_after = _put_until_leader_is_at(target, here.host)
+            before, moved_after = _put_until_leader_is_at(target, ours, here.host)
         begin_watch(target.handle)
-        systems = [PeerSystem(RAYRAFT, "this", [], partial(run_on_rayraft, target))]
+        systems = [ours.system()]
         for etcd in peers:
             systems += [_with_leader_at(etcd, ETCD, remote.address), _with_leader_at(etcd, ETCD_MOVED, here.address)]
         rounds = run_scenarios(plan, stage, systems, SCENARIOS, target.records, ROUND_SECONDS)
         results = locality_results(plan.put_value_bytes, round_trip, before, moved_after, rounds, peers)
-        return replace(results, intact=target.verify().intact)
+        return replace(results, intact=ours.is_intact())
 
 
-def _put_until_leader_is_at(target: GroupUnderTest, host: str) -> tuple[Latency, float | None]:
+def _put_until_leader_is_at(target: GroupUnderTest, ours: GroupLoads, host: str) -> tuple[Latency, float | None]:
     """Return the latency at the start, and the seconds until the leader was on ``host`` or None if it stayed away."""
     node = next(report.node_id for report in node_reports(target.handle) if report.host == host)
-    begin, probe = clock(), partial(run_on_rayraft, target, LoadShape(1), 0, 0, PROBE_SECONDS)
+    begin, probe = clock(), partial(ours.run, LoadShape(1), PROBE_SECONDS)
     before = probe().latency
     while target.handle.cluster.leader() != node:
         if clock() - begin > MOVE_TIMEOUT_SECONDS:

@@ -7,19 +7,18 @@ that is closest to the client.
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from statistics import median
 from typing import Any, Final
 
 import ray
 
 from rayraft.bench.group_watch import begin_watch
-from rayraft.bench.harness.group_loads import run_on_rayraft
+from rayraft.bench.harness.group_loads import GroupLoads
 from rayraft.bench.harness.runner import ROUND_SECONDS, Rounds, Scenario, round_details, run_scenarios
 from rayraft.bench.harness.table import LATENCY_FIELDS, RATE, ROUNDS_FOOTNOTE, SHAPE, SLOWDOWN, Table
 from rayraft.bench.load.caller_processes import timed_put
 from rayraft.bench.peers.processes import PEER_CLUSTER_SIZE
-from rayraft.bench.peers.systems import ETCD, RAYRAFT, LoadShape, PeerSystem, Systems, start_peers
+from rayraft.bench.peers.systems import ETCD, RAYRAFT, LoadShape, Systems, start_peers
 from rayraft.bench.plan import GroupUnderTest, Plan
 from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.report.results import Results
@@ -78,10 +77,11 @@ def network(plan: Plan, stage: ProgressDisplay) -> Results:
             peer.move_leader(candidates[leader])
         put_latency = _put_latency(target)
         scenarios = [*caller_scenarios(put_latency), *batches]
-        systems = peers.led_by(PeerSystem(RAYRAFT, "this", [], partial(run_on_rayraft, target)))
+        ours = GroupLoads(target)
+        systems = peers.led_by(ours.system())
         round_seconds = max(ROUND_SECONDS, MIN_ROUND_PUT_LATENCIES * put_latency)
         rounds = run_scenarios(plan, stage, systems, scenarios, records, round_seconds)
-        intact = target.verify().intact
+        intact = ours.is_intact()
     layout = Layout({host: round_trips[host] for host in nodes}, leader, is_separate)
     return replace(network_results(plan.put_value_bytes, layout, scenarios, rounds, systems), intact=intact)
 
