@@ -86,7 +86,7 @@ class _Start:
             yield
         except BaseException:
             keepers.pop(id(self._actor), None)
-            store.release()
+            store.ownership.release()
             raise
 
     def _restore(self, store: ActorStore, stored: Stored) -> Saver:

@@ -9,7 +9,7 @@ import functools
 import inspect
 import types
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from typing import Any, NoReturn
 
@@ -122,13 +122,8 @@ def _is_query(cls: type, name: str, method: Method) -> bool:
 # --- called by the wrappers -------------------------------------------------------------------------------------------
 
 
-@contextmanager
-def inside_call() -> Iterator[None]:
-    token = is_inside.set(True)
-    try:
-        yield
-    finally:
-        is_inside.reset(token)
+def inside_call() -> AbstractContextManager[object]:
+    return is_inside.set(True)
 
 
 def start_keeping(actor: Any, is_actor: bool, script_classes: ScriptClasses, construction: Construction) -> None:
@@ -157,9 +152,7 @@ def begin_call(actor: Any, is_query: bool, method: Method) -> Call | None:
     if not keeper.is_actor or _is_in_graph.get():  # there, a task ID identifies no single call
         return keeper.begin(None, is_query, method)
     task = hosting.running_task()
-    if task is None:
-        return None
-    return keeper.begin(task, is_query, method)
+    return None if task is None else keeper.begin(task, is_query, method)
 
 
 def begin_class_call(cls: type, is_query: bool, method: Method) -> Call | None:
@@ -172,11 +165,8 @@ def run_in_graph(function: Any, as_call: Callable[[], Any], directly: Callable[[
     """Let each method that a compiled graph calls be a call of its own."""
     if not hosting.is_graph_loop(function):
         return as_call()
-    token = _is_in_graph.set(True)
-    try:
+    with _is_in_graph.set(True):
         return directly()
-    finally:
-        _is_in_graph.reset(token)
 
 
 def run(call: Call, work: Callable[[], Any]) -> Any:

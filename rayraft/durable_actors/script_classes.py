@@ -189,16 +189,13 @@ def _collect_script_classes(actor_class: type) -> tuple[Any, ...]:
     classes = dict(_script_classes())
     dump_class = private.class_dumper()
     pickles = {}
-    token = _is_collecting.set(True)
-    try:
+    with _is_collecting.set(True):
         for name, cls in classes.items():
             if not hasattr(cls, DECLARATION_ATTRIBUTE):
                 with suppress(Exception):  # Ray could not send its instances either, or it is too large
                     buffer = _LimitedBuffer()
                     dump_class(cls, buffer)
                     pickles[name] = buffer.getvalue()
-    finally:
-        _is_collecting.reset(token)
     ray_ids = {name: ray_id for name, cls in classes.items() if (ray_id := private.id_of_class(cls))}
     renamed = {".".join(former): name for name, cls in classes.items() for former in former_names([cls])}
     return pickles, ray_ids, renamed, _sources_of([*actor_class.__mro__, *classes.values()])

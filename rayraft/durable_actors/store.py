@@ -5,6 +5,7 @@ import shlex
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from itertools import batched
 from typing import Any, NamedTuple, NoReturn
 
 from rayraft.client.handle import Handle
@@ -81,14 +82,10 @@ class ActorStore:
                 self._loose_keys.append(key)
                 self._possible.update(split_digests(digests))
         except Exception:
-            self.release()
+            self.ownership.release()
             raise
         is_same_actor = previous is not None and previous.actor == self._actor
         return Stored(state, _named_keys(keys), is_same_actor, image, previous)
-
-    def release(self) -> None:
-        """Let the earlier owner go on, unless a commit has taken the state over."""
-        self.ownership.release()
 
     def _load(self, keys: Mapping[str, Any]) -> tuple[Pickled | None, Image]:
         if ROOT_KEY in keys:
@@ -102,7 +99,7 @@ class ActorStore:
         return None, Image()
 
     def _fetch(self, digests: Sequence[bytes]) -> Iterator[bytes]:
-        for part in _paced(_parts(digests, PART_BLOCKS)):
+        for part in _paced_parts(digests):
             keys = [self._prefix + _block_key(digest) for digest in part]
             found = self._connection.call("get_many", keys)
             for digest, key in zip(part, keys, strict=True):
@@ -146,7 +143,7 @@ class ActorStore:
     def _send_all_but_last_part(self, blocks: Mapping[bytes, bytes]) -> dict[str, bytes]:
         missing = [digest for digest in blocks if digest not in self._present]
         self._possible.update(missing)
-        for part in _paced(_parts(missing[PART_BLOCKS:], PART_BLOCKS)):
+        for part in _paced_parts(missing[PART_BLOCKS:]):
             put = {_block_key(digest): blocks[digest] for digest in part}
             self.ownership.prepare(put | self._list_as_loose(part))
             self._present.update(part)
@@ -165,14 +162,15 @@ class ActorStore:
             doomed += listed
         self.ownership.commit(put, gone + doomed[:PART_BLOCKS], summary)
         with suppress(StaleFence):  # the save has taken effect, and the new owner deletes the rest
-            for part in _paced(_parts(doomed[PART_BLOCKS:], PART_BLOCKS)):
+            for part in _paced_parts(doomed[PART_BLOCKS:]):
                 self.ownership.commit({}, part, summary)
         self._present = {*needed}
         self._possible = {*needed}
         self._loose_keys = []
 
     def _list_as_loose(self, digests: Sequence[bytes]) -> dict[str, bytes]:
-        listed = {LOOSE_PREFIX + secrets.token_hex(8): b"".join(part) for part in _parts(digests, LOOSE_KEY_DIGESTS)}
+        parts = batched(digests, LOOSE_KEY_DIGESTS, strict=False)
+        listed = {LOOSE_PREFIX + secrets.token_hex(8): b"".join(part) for part in parts}
         self._loose_keys += listed
         return listed
 
@@ -185,12 +183,8 @@ def _named_keys(keys: Mapping[str, Any]) -> dict[str, bytes]:
     return {key: keys[key] for key in keys if key not in _OWN_KEYS and not key.startswith(layout.MARK_PREFIX)}
 
 
-def _parts(items: Sequence[Any], size: int) -> Iterator[Sequence[Any]]:
-    return (items[start : start + size] for start in range(0, len(items), size))
-
-
-def _paced(parts: Iterator[Sequence[Any]]) -> Iterator[Sequence[Any]]:
-    for number, part in enumerate(parts):
+def _paced_parts[Item](items: Sequence[Item]) -> Iterator[Sequence[Item]]:
+    for number, part in enumerate(batched(items, PART_BLOCKS, strict=False)):
         began = time.monotonic()
         yield part
         if number >= UNPACED_PARTS:

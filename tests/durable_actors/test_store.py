@@ -201,7 +201,7 @@ def test_a_start_pauses_the_owner_until_it_succeeds_or_fails(kv, monkeypatch, su
         assert is_waiting.wait(HANG_TIMEOUT)
         if succeeds:
             new.commit()
-        new.store.release()
+        new.store.ownership.release()
         assert isinstance(save.exception(), rayraft.StaleFence) == succeeds
     assert Process(kv, "third").loaded == (b"one" if succeeds else b"two")
 
@@ -210,7 +210,7 @@ def test_the_later_of_two_starting_actors_gets_the_state(kv):
     earlier, later = Process(kv), Process(kv, "second")
     with pytest.raises(rayraft.StaleFence, match="taken over by second"):
         earlier.save(b"one")
-    earlier.store.release()
+    earlier.store.ownership.release()
     later.save(b"two")
 
 
