@@ -5,7 +5,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from rayraft.client.hints import is_in_finalizer
 from rayraft.client.scope import WORKFLOW_SCOPE as WORKFLOW_SCOPE
@@ -14,7 +14,6 @@ from rayraft.client.waiting import SyncAndAsyncMethod, SyncOrAsync, Waitable, Wa
 if TYPE_CHECKING:
     from rayraft.client.idempotency import IdempotencyKey
 
-Decorated = TypeVar("Decorated")
 
 workflow_scope = WORKFLOW_SCOPE.get  # None outside workflows, which is all that a hot path checks
 # Set while a workflow's call makes a request to its run's own coordinator, which keeps the answer with the run.
@@ -111,7 +110,7 @@ def as_operation(function: Callable[..., Any]) -> Callable[..., WaitGenerator[An
     return operation
 
 
-def recorded(
+def recorded[Decorated](
     *,
     query: bool = False,
     may_wait: Callable[[Any], bool] = lambda self: False,

@@ -8,19 +8,10 @@ from rayraft.machine.api.decorators import command_flags, marked_methods
 from rayraft.machine.calls import encode_call
 from rayraft.machine.coordination.coordinator import Coordinator
 
-# The newest command that this client requires. Given an unknown ticket, it does nothing.
-REQUIRED_COMMAND: Final = "release_at"
-# The methods that a coordinator's stored class may lack, and whether each is a command. This client works without them.
-OPTIONAL_METHODS: Final = {
-    "outgoing_job": False,
-    "delete_outgoing_job": True,
-    "restore_job": True,
-    "pause_pool": True,
-    "leave_pool": True,
-    "take_batch": True,
-    "finish_batch": True,
-    "tick_code": False,
-}
+# The newest command that this client requires. Given no tickets, it does nothing.
+REQUIRED_COMMAND: Final = "finish_batch"
+# The methods that the previous release's coordinator lacks. This client works without them.
+OPTIONAL_METHODS: Final = frozenset({"tick_code"})
 
 
 def is_coordinator(handle: Handle) -> bool:
@@ -45,21 +36,18 @@ def check_coordinator(handle: Handle) -> Handle:
         )
     # A handle can be older than the group's upgrade, for example if a workflow run has stored it.
     if not _accepts_required_command(handle):
-        raise outdated_coordinator(handle, "is too old for this client")
-    add_methods(handle, command_flags(marked_methods(Coordinator)))
+        raise WrongVersion(
+            f"{handle.name!r} runs a version of rayraft.Coordinator that is too old for this client. Upgrade it with "
+            f"`rayraft restart {handle.name}`, or if it runs your subclass, with "
+            f"`rayraft upgrade {handle.name} MODULE:CLASS`"
+        )
+    methods = command_flags(marked_methods(Coordinator))
+    add_methods(handle, {name: is_command for name, is_command in methods.items() if name not in OPTIONAL_METHODS})
     return handle
 
 
-def outdated_coordinator(handle: Handle, problem: str) -> WrongVersion:
-    return WrongVersion(
-        f"{handle.name!r} runs a version of rayraft.Coordinator that {problem}. Upgrade it with "
-        f"`rayraft restart {handle.name}`, or if it runs your subclass, with "
-        f"`rayraft upgrade {handle.name} MODULE:CLASS`"
-    )
-
-
 def _accepts_required_command(handle: Handle) -> bool:
-    call = encode_call(REQUIRED_COMMAND, ("",), {})
+    call = encode_call(REQUIRED_COMMAND, ([],), {})
     seconds = timeout_of(handle)
     try:
         client_of(handle).command(call, seconds).result(seconds)

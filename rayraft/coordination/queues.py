@@ -8,7 +8,7 @@ from math import inf
 from numbers import Integral
 from typing import Any, Final
 
-from rayraft.client.handle import Handle, supports, waits_for_archive
+from rayraft.client.handle import Handle, waits_for_archive
 from rayraft.client.interception import TICKET_SUFFIX, recorded
 from rayraft.client.started import Returnable, Undo, Withdrawal
 from rayraft.client.waiting import WaitGenerator, sync_and_async, wait, wait_async
@@ -275,9 +275,7 @@ class Queue(TaskSource[Job]):
         return jobs
 
     def _add_in_bulk(self, jobs: list[Job], max_items: int, deadline: float, removes: bool) -> WaitGenerator[bool]:
-        """Append waiting jobs. Return False if the coordinator lacks `take_batch`, or a job cannot be unpickled."""
-        if not supports(self._coordinator, "take_batch"):
-            return False
+        """Append waiting jobs. Return False if a job cannot be unpickled."""
 
         def make(ticket: str, response: list[Any]) -> Any:
             granted, is_drained = response

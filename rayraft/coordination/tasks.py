@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Iterable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from rayraft.client.handle import Handle, supports
+from rayraft.client.handle import Handle
 from rayraft.client.interception import recorded
 from rayraft.client.process.process_exit import ExitStage, call_at_exit, run_with_timeout
 from rayraft.client.waiting import LazyCall, WaitGenerator, sync_and_async, wait, wait_async
@@ -247,19 +247,17 @@ class TaskSource[TaskT: Task](Primitive):
         return done
 
     def _finish_tickets(self, tickets: list[str]) -> WaitGenerator[None]:
-        """Like `finish`, for several tasks. A coordinator without `finish_batch` gets a command for each."""
+        """Like `finish`, for several tasks."""
+        if len(tickets) == 1:
+            yield from self.finish(tickets[0])
+            return
         mailbox = Mailbox.for_handle(self._coordinator)
         for ticket in tickets:
             mailbox.untrack_holding(ticket)
-        unfinished = deque(tickets)
         try:
-            if len(tickets) > 1 and supports(self._coordinator, "finish_batch"):
-                yield LazyCall(self._coordinator.finish_batch, tickets)
-                return
-            while unfinished:
-                yield from self.finish(unfinished.popleft())
+            yield LazyCall(self._coordinator.finish_batch, tickets)
         except BaseException:
-            for ticket in unfinished:
+            for ticket in tickets:
                 self._finish_later(mailbox, ticket)
             raise
 

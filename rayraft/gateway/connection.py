@@ -48,6 +48,7 @@ class GatewayConnection:
         self.address, self.credentials = address, credentials
         self.link: Link | None = None
         self.python = (0, 0)  # the gateway's version, known after the first handshake
+        self.protocol = 0  # the version of the gateway protocol in the last handshake
         self.error: BaseException = GatewayError(f"the gateway at {address} has not responded")  # why there is no link
         self._round_trips: deque[float] = deque(maxlen=ROUND_TRIP_SAMPLES)
         self._silent_checks = self._checks = 0
@@ -146,7 +147,7 @@ class GatewayConnection:
         process = current_process()
         link, reference = None, weakref.ref(self)  # the link must not keep this object alive
         try:
-            sock, (self.python, _version) = dial(self.address, self.credentials)
+            sock, (self.python, self.protocol) = dial(self.address, self.credentials)
         except RayraftError as error:
             if self.python != (0, 0) and isinstance(error, _REFUSALS) and str(error) != str(self.error):
                 log.warning("%s", error)  # a watch without a timeout would wait in silence
@@ -158,7 +159,7 @@ class GatewayConnection:
             self._silent_checks = 0
             self._round_trips.clear()
             on_end = partial(_on_link_closed, reference)
-            link = Link(sock, on_end, partial(_lost_error, self.address), ping=_PING, sends_pieces=True)
+            link = Link(sock, on_end, partial(_lost_error, self.address), ping=_PING)
             self._ping(link)
         with self._changed:
             self.link, self._attempts = link, self._attempts + 1

@@ -37,7 +37,7 @@ class Relay:
     def __init__(self, sock: AnySocket, key: bytes, upstreams: Upstreams) -> None:
         self.key, self._upstreams = key, upstreams
         self._last_received = self._silent_heartbeats = 0
-        self.link = Link(sock, on_frame=self._on_frame, sends_pieces=True)
+        self.link = Link(sock, on_frame=self._on_frame)
 
     def heartbeat(self) -> None:
         """Show the client that the connection works, or close it if the client is gone."""

@@ -316,7 +316,7 @@ class FrameWriter:
         self._reported_pieces = 0  # the count of received pieces that the other side was last told
 
     def enable_pieces(self) -> None:
-        """Call this only if the other side can read pieces, and does not depend on the order of the frames."""
+        """Call this only if the other side does not depend on the order of the frames."""
         self._max_whole_bytes = self.pieces.window.piece_bytes
         self._sends_pieces = True
 

@@ -64,7 +64,7 @@ class Link:
        link.
     5. The `LinkThread` is not told about bytes that wake a caller's `ExclusiveWait`. A caller that may have left some
        unread registers the socket again.
-    6. With ``sends_pieces``, a small call overtakes a large one. The leader puts a session's requests back in order.
+    6. A small call overtakes a large one. The leader puts a session's requests back in order.
     """
 
     def __init__(
@@ -74,14 +74,11 @@ class Link:
         explain: Callable[[LinkLost], BaseException] = lambda error: error,
         on_frame: Callable[[Link, Frame], None] = lambda link, frame: None,
         ping: bytes | None = None,
-        *,
-        sends_pieces: bool = False,
     ) -> None:
         """``explain`` returns the exception for the calls in flight when the connection closes.
 
         ``on_frame`` receives the frames that are not replies, and must not raise. ``ping`` is a control request that
         the remote process answers at once. The owner of such a link must close it when it falls silent.
-        ``sends_pieces`` requires a remote process that can read them (`rayraft.links.pieces`).
         """
         self._sock = sock
         self._on_close = on_end
@@ -95,8 +92,7 @@ class Link:
         self.fd = sock.fileno()
         self._reader = new_frame_reader(sock)
         self._writer = FrameWriter(sock)
-        if sends_pieces:
-            self._writer.enable_pieces()
+        self._writer.enable_pieces()
         self._read_buffer = new_read_buffer()
         self._write_lock = new_lock()
         self._read_lock: Any = new_rlock()  # never reentered, but it knows its owner after Ctrl-C

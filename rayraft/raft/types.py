@@ -241,7 +241,6 @@ class StateDigest(Message, frozen=True, array_like=True, repr_omit_defaults=True
     """A node's state digest right after entry ``index``. The digest is empty if the node has none.
 
     The Raft core ignores this message. Replicas use it to compare states (`rayraft.replica.faults.divergence_check`).
-    With a negative index, it is the stamp that begins a batch (`rayraft.replica.faults.disk_guard`).
     """
 
     index: int
@@ -274,8 +273,7 @@ class StepsReport(Message, frozen=True, array_like=True, tag=16):
 class Extension(Message, frozen=True, array_like=True, tag=17):
     """The envelope for every further kind of message between replicas. The Raft core never sees it.
 
-    It is sent only over a link whose handshake shows that the peer can decode it, and a receiver ignores an unknown
-    ``kind``. The sender must therefore cope with a peer that never gets it.
+    A receiver ignores an unknown ``kind``, so the sender must cope with a peer that never gets it.
     """
 
     kind: str

@@ -14,7 +14,7 @@ import sys
 import time
 from collections.abc import Callable, Mapping
 from importlib.util import find_spec
-from typing import Any, BinaryIO, ParamSpec
+from typing import Any, BinaryIO
 
 import ray
 
@@ -23,7 +23,6 @@ from rayraft.machine.pickling.stored_source import WithSource
 from rayraft.util.locks import new_rlock
 
 log = logging.getLogger("rayraft")
-Arguments = ParamSpec("Arguments")
 
 CLIENT_WORKER_MODULE = "ray.util.client.worker"  # Ray imports it when it first opens a Ray Client connection
 CLIENT_SERVER_MODULE = "ray.util.client.server"  # only benchmarked, and reported as failed if it does not start
@@ -59,7 +58,7 @@ def _private_api[**Arguments, T](function: Callable[Arguments, T]) -> Callable[A
     return checked
 
 
-def _if_head_fails[T](default: T) -> Callable[[Callable[Arguments, T]], Callable[Arguments, T]]:
+def _if_head_fails[**Arguments, T](default: T) -> Callable[[Callable[Arguments, T]], Callable[Arguments, T]]:
     """Make a function return ``default`` if the head does not answer, which Ray reports with many different errors."""
 
     def decorate(function: Callable[Arguments, T]) -> Callable[Arguments, T]:

@@ -69,7 +69,8 @@ class Settings:
     max_clock_drift: float | None = None
     # Set to False to skip every disk sync and measure the cost of durability. A power failure then loses data.
     fsync: bool = True
-    channels: bool = True  # False is equivalent to ``links=False``
+    # No longer a setting. Stored pickles have a value at this position, and stored source may pass it for ``links``.
+    channels: bool = field(default=True, repr=False)
     # The niceness of node processes, from -20 (highest priority) to 19. Raising the priority requires root or
     # CAP_SYS_NICE. None keeps the niceness of Ray workers, which is 15.
     niceness: int | None = NICENESS
@@ -117,7 +118,7 @@ class Settings:
             snapshot_bytes_per_second: int = ...,
             max_clock_drift: float | None = ...,
             fsync: bool = ...,
-            channels: bool = ...,
+            *,
             niceness: int | None = ...,
             replace_after: Duration | None = ...,
             rebuild_after: Duration | None = ...,

@@ -81,7 +81,7 @@ class NodeSpec:
     ordered: bool = False  # True if an operator requested the replacement, possibly of a healthy node
     keep_class: bool = False  # the group was upgraded, so its class may differ from the initial class
     oldest_protocol: int = OLDEST_PROTOCOL
-    cluster_id: str = ""  # the only group whose disk the node opens; empty in the specs of older versions
+    cluster_id: str = ""  # the only group whose disk the node opens
     object_id: str = ""  # see `Identity.object_id`
     seed_key: str = field(default="", compare=False)  # see `Identity.seed_key`
     highest_node_id: NodeId = NO_NODE  # of the nodes known outside this node's disk, which may be older than they are

@@ -8,16 +8,19 @@ check when `OLDEST_PROTOCOL` reaches it. An addition is one of these:
 - A node operation is a method of `NodeService`, called with `rayraft.ray.dispatch.call_node`.
 - A message between nodes is a kind of `rayraft.raft.types.Extension`, with an entry in `Replica.extension_handlers`.
 
-The following encodings reuse a slot that means something else. Peers of protocol 17 depend on them. Add no more.
+Protocol 17 disguises five messages in slots that mean something else. This version reads both forms, and sends the
+disguise only while it does not know that the peer is newer. Delete the disguises when `OLDEST_PROTOCOL` is 18.
 
-| Looks like | Is | Where |
+| Message | Disguise | Converted in |
 | --- | --- | --- |
-| ``seal(archive)`` | Permission to upload | `rayraft.ray.process.service` |
-| ``left_behind(b"")`` | A request for the stored classes | `rayraft.ray.process.service` |
-| `StateDigest` at index -1 | A disk stamp | `rayraft.replica.faults.disk_guard` |
-| `StateDigest` at index -2 | A stall report | `rayraft.replica.queries.stalls` |
-| The low bytes of the float ``max_age`` | Query flags | `rayraft.machine.wire.chunks` |
-| A method named ``#cluster`` | The cluster ID | `rayraft.ray.admin.cluster` |
+| ``grant_archive(url)`` | ``seal(url)`` | `rayraft.ray.startup.archive_hooks` |
+| ``stored_classes()`` | ``left_behind(b"")`` | `rayraft.ray.admin.upgrades` |
+| A disk stamp | `StateDigest` at index -1 | `rayraft.ray.process.disguises` |
+| A stall report | `StateDigest` at index -2 | `rayraft.ray.process.disguises` |
+| Query flags | The low bytes of the float ``max_age`` | `rayraft.machine.wire.chunks` |
+
+Without a link, a node learns its peer's protocol from the first batch that it receives, and a client never does. The
+next release must therefore answer a disguised stamp with a report, and may send such a client's replies unchunked.
 """
 
 from collections.abc import Callable, Sequence

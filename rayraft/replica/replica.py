@@ -68,7 +68,7 @@ from rayraft.replica.memory.state_reader import InlineReader, StateReader
 from rayraft.replica.proposing import Proposer
 from rayraft.replica.queries.query_runner import QueryRunner
 from rayraft.replica.queries.read_path import ReadHandler
-from rayraft.replica.queries.stalls import STALL_REPORT_INDEX, QueryStalls
+from rayraft.replica.queries.stalls import STALL_EXTENSION, QueryStalls
 from rayraft.replica.queries.turn_order import TurnOrder
 from rayraft.replica.queries.waiters import WaiterHandler
 from rayraft.replica.queries.watches import WatchHandler
@@ -316,13 +316,14 @@ class Replica:
         # Messages from other nodes. Those without a handler go to the Raft core.
         self.extension_handlers: dict[str, Callable[[Extension], None]] = {}  # by kind
         self.extension_handlers[WRITERS_EXTENSION] = self._writer_recorder.on_report
+        self.extension_handlers[STALL_EXTENSION] = self._query_stalls.on_report
         self._message_handlers: dict[type, Callable[[Any], None]] = {
             Extension: self._on_extension,
             AppendEntries: self._on_first_append,  # it removes itself, so later appends go straight to the core
             InstallSnapshot: self._snapshot_exchange.on_chunk,
             InstallSnapshotResponse: self._snapshot_exchange.on_response,
             SnapshotRequest: self._snapshot_exchange.on_snapshot_request,
-            StateDigest: self._on_state_digest,
+            StateDigest: self.divergence_check.on_digest_report,
             StepsRequest: self._tracing.on_span_request,
             StepsReport: self._tracing.on_span_report,
         }
@@ -620,12 +621,6 @@ class Replica:
         handler = self.extension_handlers.get(message.kind)
         if handler is not None:
             handler(message)
-
-    def _on_state_digest(self, message: StateDigest) -> None:
-        if message.index == STALL_REPORT_INDEX:
-            self._query_stalls.on_report(message)
-        else:
-            self.divergence_check.on_digest_report(message)
 
     # --- the event-loop iteration -------------------------------------------------------------------------------------
 

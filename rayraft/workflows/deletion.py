@@ -1,31 +1,13 @@
-"""What a client checks before it deletes history, and reports afterward. The coordinator gives back the inputs."""
+"""What a client reports after it has deleted history. The coordinator gives back the inputs."""
 
 import logging
 from collections.abc import Mapping
 from typing import Any
 
-from rayraft.client.handle import Handle
-from rayraft.coordination.coordinator_check import outdated_coordinator
 from rayraft.machine.coordination.holdings import FINISHED, HOLDING, REMOVAL
-from rayraft.machine.coordination.runs import CANCELLED, DONE, FAILED, MAIL, Step
+from rayraft.machine.coordination.runs import CANCELLED, DONE, FAILED, Step
 
 log = logging.getLogger("rayraft")
-
-
-def returns_inputs(status: Mapping[str, Any]) -> bool:
-    """Return whether a status comes from a coordinator that gives back inputs, which a stored class may not do."""
-    return "returnable_jobs" in status
-
-
-def check_deletion(
-    coordinator: Handle, name: str, status: Mapping[str, Any], deleted: Mapping[str, Step], *, discards_messages: bool
-) -> bool:
-    """Raise WrongVersion if deleting these entries would lose messages. Return whether to ask for their discarding."""
-    if returns_inputs(status):
-        return discards_messages
-    if not discards_messages and any(key.startswith(MAIL) for key in deleted):
-        raise outdated_coordinator(coordinator, f"would discard the messages that the run {name!r} has received")
-    return False
 
 
 def warn_of_lost_jobs(name: str, status: Mapping[str, Any], history: Mapping[str, Step], start: int = 0) -> None:
@@ -50,6 +32,7 @@ def report_deletion(name: str, status: Mapping[str, Any], history: Mapping[str, 
             "the run %r was deleted without its cleanup: to run that, cancel() and wait for result() first", name
         )
     if keeps_messages and (unread := status.get("unread_messages")):
-        fate = "the next run of that name receives them" if returns_inputs(status) else "they are discarded"
-        log.warning("the run %r was deleted with %d unread message(s): %s", name, unread, fate)
+        log.warning(
+            "the run %r was deleted with %d unread message(s): the next run of that name receives them", name, unread
+        )
     warn_of_lost_jobs(name, status, history)

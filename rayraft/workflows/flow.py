@@ -60,7 +60,7 @@ from rayraft.machine.pickling.arguments import pickle_value
 from rayraft.machine.pickling.portable import find_code, load_with_stubs
 from rayraft.machine.pickling.unpickling import LOADS_OVERRIDE, loads_result
 from rayraft.util.parameters import RUN_TIMEOUT, Duration, normalize_arguments
-from rayraft.workflows.deletion import check_deletion, report_deletion, warn_of_lost_jobs
+from rayraft.workflows.deletion import report_deletion, warn_of_lost_jobs
 from rayraft.workflows.effects.children import (
     ChildResult,
     ParentCall,
@@ -637,9 +637,7 @@ class Flow(Primitive):
             raise BadCall(
                 f"the run {self.name!r} has no step {step}: `rayraft flows steps` lists its {status['steps']} steps"
             )
-        dropped = dict(history[keep_count:])
-        discards = check_deletion(group, self.name, status, dropped, discards_messages=discards_messages)
-        rewound = yield from RunCalls(group).rewind(self.name, keep_count, discards)
+        rewound = yield from RunCalls(group).rewind(self.name, keep_count, discards_messages)
         if rewound:
             warn_of_lost_jobs(self.name, status, dict(history), keep_count)
         needed = spilled_files(entry[3] for _, entry in history[:keep_count])
@@ -666,8 +664,7 @@ class Flow(Primitive):
         history = dict((yield from self._history()))
         files = spilled_files(entry[3] for entry in history.values())
         status = yield from self._status()
-        discards = check_deletion(self._coordinator, self.name, status, history, discards_messages=discards_messages)
-        response = yield from RunCalls(self._coordinator).delete(self.name, caller, discards)
+        response = yield from RunCalls(self._coordinator).delete(self.name, caller, discards_messages)
         yield from forward_jobs(self._coordinator)
         if response is True:
             report_deletion(self.name, status, history, keeps_messages=not discards_messages)

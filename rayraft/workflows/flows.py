@@ -12,7 +12,7 @@ from rayraft.machine.coordination.runs import CANCELLED, DONE, FAILED, LEFT, RES
 from rayraft.machine.coordination.schedules import RUN_PREFIX
 from rayraft.machine.paused_runs import describe_pause
 from rayraft.util.parameters import Duration, logged_duration
-from rayraft.workflows.deletion import check_deletion, report_deletion
+from rayraft.workflows.deletion import report_deletion
 from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, Branch, current_run_name
 from rayraft.workflows.engine.runtime import backend_for
 from rayraft.workflows.flow import Flow
@@ -147,8 +147,8 @@ class Flows:
         }
         for name, status in separate.items():
             history = dict(wait(Flow(group, name)._history()))
-            discards = check_deletion(group, name, status, history, discards_messages=discards_messages)
-            count += (forgotten := RunCalls(group).delete_many([name], state, current_run_name(), discards))
+            forgotten = RunCalls(group).delete_many([name], state, current_run_name(), discards_messages)
+            count += forgotten
             if forgotten:
                 report_deletion(name, status, history, keeps_messages=not discards_messages)
                 remove_files(spilled_files(entry[3] for entry in history.values()))

@@ -8,12 +8,12 @@ import logging
 import secrets
 from typing import Any
 
-from rayraft.client.handle import Handle, add_methods, keyed
+from rayraft.client.handle import Handle, keyed
 from rayraft.client.idempotency import IdempotencyKey
 from rayraft.client.waiting import LazyCall, WaitGenerator
-from rayraft.coordination.coordinator_check import OPTIONAL_METHODS, outdated_coordinator
+from rayraft.coordination.coordinator_check import check_coordinator
 from rayraft.coordination.held import HoldingRequest
-from rayraft.errors import BadCall, RayraftError
+from rayraft.errors import RayraftError
 from rayraft.machine.idempotency import WORKFLOW_KEYS
 from rayraft.machine.pickling.arguments import pickle_value
 from rayraft.machine.pickling.unpickling import loads_result
@@ -29,15 +29,14 @@ def copy_job(request: HoldingRequest, response: list[Any]) -> tuple[str, str, by
     return secrets.token_hex(16), request.coordinator.name, pickle_value(parts)
 
 
-def forward_jobs(coordinator: Handle, destination: str = "") -> WaitGenerator[bool]:
+def forward_jobs(coordinator: Handle, destination: str = "") -> WaitGenerator[None]:
     """Requeue a coordinator's outgoing jobs, or only those for one ``destination``. Those that fail stay.
 
-    Return False if the coordinator's stored class keeps no copies. An outage raises nothing, because the caller
-    must not repeat the command that has given the jobs back.
+    An outage raises nothing, because the caller must not repeat the command that has given the jobs back.
     """
-    source = _with_new_methods(coordinator)
     failed: list[str] = []
     try:
+        source = check_coordinator(coordinator)
         while outgoing := (yield LazyCall(source.outgoing_job, destination, failed)):
             copy_id, name, data = outgoing
             try:
@@ -47,28 +46,15 @@ def forward_jobs(coordinator: Handle, destination: str = "") -> WaitGenerator[bo
                 failed.append(name)
             else:
                 yield LazyCall(source.delete_outgoing_job, copy_id)
-    except BadCall:
-        return False
     except RayraftError as error:
         _report_delay(coordinator, error)
-    return True
 
 
 def _requeue(copy_id: str, data: bytes) -> WaitGenerator[None]:
     """Several clients may send the same copy, so its ID is the idempotency key."""
     home, place, job_id, value, attempt = loads_result(data)
-    restore = keyed(_with_new_methods(home), IdempotencyKey(WORKFLOW_KEYS, copy_id)).restore_job
-    try:
-        yield LazyCall(restore, place, job_id, Sealed(value), attempt)
-    except BadCall as error:
-        raise outdated_coordinator(home, "cannot take a job back") from error
-
-
-def _with_new_methods(coordinator: Handle) -> Handle:
-    """Return a handle that can call the `OPTIONAL_METHODS`, even if it was made before the upgrade of its group."""
-    handle = coordinator.options()
-    add_methods(handle, OPTIONAL_METHODS)
-    return handle
+    restore = keyed(check_coordinator(home), IdempotencyKey(WORKFLOW_KEYS, copy_id)).restore_job
+    yield LazyCall(restore, place, job_id, Sealed(value), attempt)
 
 
 def _report_delay(coordinator: Handle, error: Exception) -> None:

@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from rayraft.client.handle import Handle, Method, supports
+from rayraft.client.handle import Handle, Method
 from rayraft.client.waiting import LazyCall, SyncOrAsync, WaitGenerator
 from rayraft.machine.paused_runs import COUNT_PAUSED_RUNS, RESUME_RUNS
 from rayraft.workflows.engine.backend import POOL_KEY_SEPARATOR
@@ -11,14 +11,6 @@ from rayraft.workflows.engine.runtime import backend_for
 
 def count_paused(coordinator: Handle, prefix: str = "") -> WaitGenerator[int]:
     return int((yield LazyCall(Method(coordinator, COUNT_PAUSED_RUNS, is_command=False), prefix)))
-
-
-def pause_pool(coordinator: Handle, pool: str) -> bool:
-    """Pause the runs of a lost environment. Return False if the coordinator's stored class cannot do that."""
-    if not supports(coordinator, "pause_pool"):
-        return False
-    coordinator.pause_pool(pool)
-    return True
 
 
 def resume_paused(coordinator: Handle, prefix: str, *, exact: bool) -> WaitGenerator[int]:
@@ -37,7 +29,7 @@ def resume_paused(coordinator: Handle, prefix: str, *, exact: bool) -> WaitGener
 
 
 def _resume_inherited(coordinator: Handle, prefix: str, *, exact: bool) -> WaitGenerator[int]:
-    if not (yield from count_paused(coordinator, prefix)):  # then the group may have nodes that lack the command
+    if not (yield from count_paused(coordinator, prefix)):
         return 0
     now = backend_for(coordinator).now()
     return int((yield LazyCall(Method(coordinator, RESUME_RUNS, is_command=True), prefix, exact, now)))

@@ -10,11 +10,6 @@ from rayraft.errors import BadCall
 from rayraft.machine.coordination.runs import DONE
 
 
-def _if_set(flag: bool) -> tuple[bool, ...]:
-    """Omit a last argument that has its default, because a coordinator's stored class may not take it."""
-    return (True,) if flag else ()
-
-
 class RunCalls:
     def __init__(self, group: Handle) -> None:
         self._group = check_coordinator(group)
@@ -29,7 +24,7 @@ class RunCalls:
     def rewind(self, name: str, entries: int, discards_messages: bool) -> WaitGenerator[bool]:
         """Rewind a run. Raise BadCall if that would skip a cleanup."""
         group = self._group
-        while not (yield LazyCall(group.rewind_run, name, entries, *_if_set(discards_messages))):
+        while not (yield LazyCall(group.rewind_run, name, entries, discards_messages)):
             if blockers := (yield LazyCall(group.rewind_blockers, name, entries)):
                 names = ", ".join(map(repr, blockers[:5])) + f" and {len(blockers) - 5} more" * (len(blockers) > 5)
                 raise BadCall(
@@ -43,11 +38,11 @@ class RunCalls:
 
     def delete(self, name: str, caller: str, discards_messages: bool) -> WaitGenerator[Any]:
         """Delete a run. Return whether it was deleted, or the name of a run other than ``caller`` that needs it."""
-        return (yield LazyCall(self._group.delete_run, name, caller, *_if_set(discards_messages)))
+        return (yield LazyCall(self._group.delete_run, name, caller, discards_messages))
 
     def delete_many(self, names: list[str], state: str, caller: str, discards_messages: bool = False) -> int:
         """Like `delete`, for those runs that are in ``state``. Return how many were deleted."""
-        return int(self._group.forget_runs(names, state, caller, *_if_set(discards_messages)))
+        return int(self._group.forget_runs(names, state, caller, discards_messages))
 
     def statuses(self, prefix: str, states: tuple[str, ...], after: str, page_size: int) -> Iterator[tuple[str, Any]]:
         while page := self._group.list_runs(prefix, states, after, page_size):

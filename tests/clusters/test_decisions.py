@@ -2,7 +2,7 @@
 
 import shutil
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 
 import pytest
@@ -10,14 +10,17 @@ from hypothesis import Phase, find, given, settings
 from hypothesis import strategies as st
 
 from rayraft.errors import LostDisk, WrongDirectory
+from rayraft.raft.types import NodeId
 from rayraft.ray.admin import relocation
-from rayraft.ray.admin.relocation import check_moves, plan_moves
+from rayraft.ray.admin.relocation import plan_moves
+from rayraft.ray.discovery.registry import GroupRecord
 from rayraft.ray.machines import storage_checks
 from rayraft.ray.machines.disk_survey import Answer, DiskSurvey, NodeDirectory, examine_machine, write_locations
 from rayraft.ray.machines.placement import (
     MACHINE_LABEL,
     MARKET_LABEL,
     Placement,
+    free_machines,
     label_selector,
     machines_of,
     majority_zone,
@@ -27,10 +30,29 @@ from rayraft.ray.machines.placement import (
 from rayraft.ray.machines.provisioning import MachineShortfall
 from rayraft.ray.machines.storage_checks import Ground
 from rayraft.ray.process.directory_lease import acquire_lease
+from rayraft.ray.spec import NodeSpec
 from rayraft.ray.startup import earlier_data as evidence
 from rayraft.storage.guards.identity import Identity
 from tests.clusters.support import machine, record
 from tests.ray.machines.survey_support import at, decided, founded
+
+
+def check_moves(
+    group: GroupRecord, stranded: Collection[NodeId], disk_survey: DiskSurvey, moves: Mapping[NodeId, NodeSpec]
+) -> None:
+    """Verify the invariants of `rayraft.ray.admin.relocation` independently of `plan_moves`."""
+    rules, staying = group.template.placement, [home for node, home in group.places.items() if node not in stranded]
+    for node, spec in moves.items():
+        (disk,) = [disk for disk in disk_survey.disks if (disk.place, disk.directory) == (spec.home, spec.directory)]
+        assert disk.identity is not None, "1: the disk belongs to a node"
+        assert (disk.identity.cluster_id, disk.node) == (group.cluster_id, node), "1: the disk belongs to this node"
+        assert not disk.copied, "1: the disk is not a copy"
+        others = [*staying, *(other.home for other in moves.values() if other is not spec)]
+        assert spec.home in [machine.place for machine in free_machines(disk_survey.machines, rules, others)], (
+            "2: the machine has capacity"
+        )
+        assert node in stranded, "3: a healthy node stays"
+        assert spec.home != group.places[node], "3: the old machine does not have the disk"
 
 
 def names(places: Mapping[int, object]) -> list[str]:

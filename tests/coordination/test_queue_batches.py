@@ -13,7 +13,7 @@ from rayraft import Flow, Queue
 from rayraft.client.handle import Handle
 from rayraft.coordination import queues
 from rayraft.machine.coordination.queues import JOB_OVERHEAD_BYTES
-from tests.coordination.support import WAIT_TIMEOUT, Processes, Solo, Thread, solo
+from tests.coordination.support import WAIT_TIMEOUT, Processes, Solo, Thread
 from tests.coordination.test_opaque_payloads import Corrupt
 from tests.support import until
 from tests.workflows.effects.test_flow_holdings import fragile, own, started
@@ -178,18 +178,6 @@ def test_batches_in_a_coroutine_and_as_futures(coord: Handle) -> None:
     assert asyncio.run(consume()) == [0, 1, 2, 3]
     assert rayraft.get(jobs.get_many.remote(9)) == [4, 5]
     assert (jobs.qsize(), jobs.taken()) == (0, 0)
-
-
-Older = type("Older", (rayraft.Coordinator,), {"take_batch": None, "finish_batch": None, "__module__": __name__})
-
-
-def test_a_coordinator_without_the_batch_commands_gets_one_request_for_each_job() -> None:
-    with solo(Older) as group:
-        jobs = filled(group.connect(), range(6))
-        with jobs.take_many(3) as batch:
-            assert values(batch) == [0, 1, 2]
-        assert jobs.get_many(9) == [3, 4, 5]
-        assert (jobs.qsize(), jobs.taken()) == (0, 0)
 
 
 # --- workflows --------------------------------------------------------------------------------------------------------

@@ -32,7 +32,7 @@ INTERNAL_VARIABLES = {
 def defaults(kind: Any) -> dict[str, Any]:
     if issubclass(kind, msgspec.Struct):
         return {field.name: getattr(kind(), field.name) for field in msgspec.structs.fields(kind)}
-    return {field.name: getattr(kind(), field.name) for field in dataclasses.fields(kind)}
+    return {field.name: getattr(kind(), field.name) for field in dataclasses.fields(kind) if field.repr}
 
 
 def written(cell: str) -> Any:

@@ -90,7 +90,7 @@ def test_buffers_on_the_way_get_only_one_window(ends: tuple[End, End]) -> None:
 
 
 def test_command_is_in_transit_while_an_earlier_one_is_leaving(ends: tuple[End, End]) -> None:
-    link = Link(ends[0].sock, ping=b"ping", sends_pieces=True)
+    link = Link(ends[0].sock, ping=b"ping")
     calls = [link.call(Kind.SUBMIT, data, lambda _: None) for data in (b"", LARGE, b"")]
     assert all(call is not None and call.is_in_transit(0.0) for call in calls)
     assert [call and call.pings for call in calls] == [1, 0, 0]
@@ -109,23 +109,22 @@ def test_retry_waits_in_proportion_to_the_upload(monkeypatch: pytest.MonkeyPatch
 
 
 def test_waiting_large_calls_do_not_make_the_link_refuse_small_ones(ends: tuple[End, End]) -> None:
-    link = Link(ends[0].sock, sends_pieces=True)
+    link = Link(ends[0].sock)
     while link.call(Kind.SUBMIT, LARGE, lambda _: None):
         pass
     assert link.call(Kind.POLL, b"keepalive", lambda _: None)
     link.close(LinkLost())
 
 
-@pytest.mark.parametrize("client_sends_pieces", [False, True])
 @pytest.mark.parametrize("hub_sends_pieces", [False, True])
-def test_calls_and_replies_arrive_whole(client_sends_pieces: bool, hub_sends_pieces: bool) -> None:
+def test_calls_and_replies_arrive_whole(hub_sends_pieces: bool) -> None:
     def answer(connection: Connection, frame: Frame) -> None:
         if hub_sends_pieces:
             connection.writer.enable_pieces()
         echo(connection, frame)
 
     with Called(answer) as called:
-        link = Link(connect(called.address, called.key, ME, WAIT_TIMEOUT)[0], sends_pieces=client_sends_pieces)
+        link = Link(connect(called.address, called.key, ME, WAIT_TIMEOUT)[0])
         for size in (INITIAL_PIECE_BYTES + 1, len(LARGE), 1, 3 << 20):
             replies: SimpleQueue[Any] = SimpleQueue()
             call = link.call(Kind.QUERY, LARGE[:size], replies.put)

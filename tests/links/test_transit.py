@@ -13,6 +13,7 @@ import pytest
 from rayraft.links.frames import FrameWriter, Kind
 from rayraft.links.link import Link, LinkCall, LinkLost
 from rayraft.machine.api.change_feed import Poll
+from rayraft.util.piece_window import INITIAL_PIECE_BYTES
 from tests.client.support import WAIT_TIMEOUT, scenario_in_session
 from tests.links.support import NO_EVENTS
 from tests.support import until
@@ -48,8 +49,9 @@ def test_calls_are_in_transit_while_a_reply_keeps_arriving() -> None:
 def test_call_is_in_transit_while_its_request_keeps_leaving() -> None:
     with connected() as (link, far):
         call = send(link, bytes(8 << 20))
-        far.recv(1 << 20, socket.MSG_WAITALL)
-        assert call.is_in_transit(LONG)
+        far.recv(INITIAL_PIECE_BYTES, socket.MSG_WAITALL)
+        FrameWriter(far).put(Kind.PIECES_RECEIVED, 1, b"")
+        until(lambda: call.is_in_transit(LONG))
         assert not call.is_in_transit(0.0)
 
 
@@ -64,7 +66,7 @@ def test_replies_to_later_calls_do_not_postpone_a_retry() -> None:
 
 def test_call_through_a_gateway_is_in_transit_until_two_pings_overtake_it() -> None:
     with connected(b"ping") as (link, far):
-        call = send(link, bytes(1 << 20))
+        call = send(link)
         for pings in (1, 2):
             assert call.is_in_transit(LONG)
             assert call.pings == 1

@@ -77,7 +77,7 @@ def test_stored_class_is_upgraded_with_all_its_data(sample: Sample, tmp_path: Pa
 
 
 def test_client_accepts_exactly_the_stored_coordinators_that_have_all_its_methods() -> None:
-    required = marked_methods(rayraft.Coordinator).keys() - OPTIONAL_METHODS.keys()
+    required = marked_methods(rayraft.Coordinator).keys() - OPTIONAL_METHODS
     for each in BUILT_IN:
         methods = each.values[0].found["methods"]
         assert (REQUIRED_COMMAND in methods) == (methods.keys() >= required), each.id

@@ -10,9 +10,8 @@ import pytest
 import rayraft
 from rayraft import Flow, Flows, Queue, receive
 from rayraft.client.handle import Handle
-from rayraft.errors import BadCall, CommandTimeout, WrongVersion
+from rayraft.errors import BadCall, CommandTimeout
 from rayraft.machine.coordination.runs import RUNS
-from rayraft.machine.coordination.workflows import Workflows
 from rayraft.testing import Sandbox
 from rayraft.workflows import foreign_jobs
 from rayraft.workflows.effects.holdings import RunHoldings
@@ -86,21 +85,6 @@ def test_messages_are_discarded_on_request(sandbox: Sandbox, coord: Handle, how:
     else:
         assert run.forget(discard_messages=True)
     assert run.status() == {"state": "not begun"}
-
-
-def test_coordinator_that_would_lose_messages_is_refused(
-    sandbox: Sandbox, coord: Handle, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    run, status = failed_reader(sandbox, coord), Workflows.status
-
-    def earlier_status(flows: Workflows, name: str) -> dict[str, Any]:
-        return {key: value for key, value in status(flows, name).items() if key != "returnable_jobs"}
-
-    monkeypatch.setattr(Workflows, "status", earlier_status)
-    for delete in (lambda: run.retry(step=1), run.forget, lambda: Flows(coord).forget(state="failed")):
-        with pytest.raises(WrongVersion, match="rayraft restart"):
-            delete()
-    assert run.status()["steps"] == 3
 
 
 def test_rewind_does_not_duplicate_the_messages_within_a_family(sandbox: Sandbox, coord: Handle) -> None:
@@ -329,7 +313,7 @@ def test_job_of_another_coordinator_is_kept_until_it_is_requeued(
 def test_job_that_a_coordinator_of_1_3_has_not_kept_is_reported(
     sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.delattr(rayraft.Coordinator, "outgoing_job")
+    monkeypatch.setattr("rayraft.workflows.effects.grants.copy_job", lambda *_: ())
     run, _ = failed_with_a_foreign_job(sandbox, sandbox.start(rayraft.Coordinator, name="old"))
     assert run.forget()
     assert "has removed jobs with get('queue/q')" in caplog.text

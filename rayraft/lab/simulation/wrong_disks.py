@@ -16,8 +16,8 @@ from rayraft.lab.simulation.effects import LOG_SYNC, Crash
 from rayraft.lab.simulation.images import DiskImage
 from rayraft.lab.simulation.plan import Feature
 from rayraft.raft.raft import Raft
-from rayraft.raft.types import AnyMessage, AppendResponse, Heartbeat, NodeId, StateDigest
-from rayraft.replica.faults.disk_guard import STAMP_INDEX, DiskGuard, HostMemory
+from rayraft.raft.types import AnyMessage, AppendResponse, Extension, Heartbeat, NodeId
+from rayraft.replica.faults.disk_guard import STAMP_EXTENSION, DiskGuard, HostMemory
 from rayraft.storage.guards.lineage_store import LineageRecord
 
 if TYPE_CHECKING:
@@ -115,7 +115,7 @@ class GuardedDisk:
     def send(self, message: AnyMessage, at: float) -> None:
         if not (messages := self.guard.stamp(message.dst, [message])):
             return
-        if isinstance(message, StateDigest) and message.index == STAMP_INDEX:
+        if isinstance(message, Extension) and message.kind == STAMP_EXTENSION:
             self.transmit(Batch(messages, self._acknowledged.get(message.dst, NOTHING)), at)
         else:
             self._world.invariants.before_send(self._node.store, message)

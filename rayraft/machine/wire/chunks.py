@@ -8,7 +8,8 @@ fetch is the final reply, and BUSY means that the node does not know the ticket.
 import struct
 from typing import NamedTuple
 
-from rayraft.machine.wire.requests import Status
+from rayraft.machine.wire.archived_calls import ArchivedCall, envelop
+from rayraft.machine.wire.requests import ACCEPTS_CHUNKS, IS_RESENT, Status
 
 _FETCH_PREFIX = b"\xff"  # starts a fetch, which is sent like a query; real queries start with their `Consistency`
 REPLY_CHUNK_BYTES = 4 << 20  # in the first chunk, and in all of them on a slow network
@@ -16,9 +17,9 @@ FETCH_LONG_POLL_SECONDS = 1.0  # how long a node holds a fetch while the query i
 
 _FETCH_REQUEST_FORMAT = struct.Struct("<cQQ")
 _CHUNK_HEADER = struct.Struct("<BQQQ")
-# The query header has a fixed size, so the flags overwrite the low bytes of ``max_age``. This
-# changes it by less than one part per million.
-_MAGIC, _FLAGS_OFFSET, _RESENT = b"\xa7\x5e\xc1", 4, 1
+# In protocol 17, this mark and a byte for `IS_RESENT` overwrite the low bytes of ``max_age``.
+_MARK_OF_17, _RESENT_MARK_OF_17 = b"\xa7\x5e\xc1", b"\xa7\x5e\xc1\x01"
+_ARCHIVED_QUERY = envelop(ArchivedCall.QUERY)
 
 
 class ReplyChunk(NamedTuple):
@@ -62,12 +63,24 @@ def decode_chunk_request(data: bytes) -> tuple[int, int]:
 
 def with_chunked_reply_flags(queries: bytes, *, resent: bool = False) -> bytes:
     """Flag encoded queries as accepting a chunked reply. ``resent`` means that a node failed to answer them."""
-    return b"".join((queries[:1], _MAGIC, b"\1" if resent else b"\0", queries[_FLAGS_OFFSET + 1 :]))
+    first = queries[0] | ACCEPTS_CHUNKS | (IS_RESENT if resent else 0)
+    return b"".join((bytes([first]), memoryview(queries)[1:]))
+
+
+def with_flags_of_protocol_17(request: bytes) -> bytes:
+    """Move the flags of queries to where every node reads them. Leave anything else that is sent as a query."""
+    start = len(_ARCHIVED_QUERY) if request.startswith(_ARCHIVED_QUERY) else 0
+    first = int.from_bytes(request[start : start + 1])
+    flags, consistency = first & 0xF0, first & 0x0F
+    if flags & ~IS_RESENT != ACCEPTS_CHUNKS:
+        return request
+    header = bytes([consistency, *_MARK_OF_17, bool(flags & IS_RESENT)])
+    return b"".join((request[:start], header, memoryview(request)[start + len(header) :]))
 
 
 def accepts_chunked_reply(queries: bytes) -> bool:
-    return queries.startswith(_MAGIC, 1)
+    return queries[0] & ACCEPTS_CHUNKS != 0 or queries.startswith(_MARK_OF_17, 1)
 
 
 def is_resent_query(queries: bytes) -> bool:
-    return queries.startswith(_MAGIC, 1) and queries[_FLAGS_OFFSET] == _RESENT
+    return queries[0] & IS_RESENT != 0 or queries.startswith(_RESENT_MARK_OF_17, 1)

@@ -180,6 +180,11 @@ class Consistency(enum.IntEnum):
     STALE = 3  # the queried node's state, if it is within the caller's staleness bound
 
 
+# Flags that share the first byte of encoded queries with their `Consistency` (`rayraft.machine.wire.chunks`).
+ACCEPTS_CHUNKS, IS_RESENT = 0x10, 0x20
+_WITHOUT_FLAGS = ~(ACCEPTS_CHUNKS | IS_RESENT)
+
+
 class QueryHeader(NamedTuple):
     """How to serve a query. ``max_age`` is the staleness bound in seconds, for STALE only.
 
@@ -197,7 +202,7 @@ def encode_queries(packet: bytes, consistency: Consistency = Consistency.LINEARI
 
 def consistency_of(data: bytes) -> int | None:
     """Return the `Consistency` of encoded queries without decoding the rest, or None if ``data`` is too short."""
-    return data[0] if len(data) >= _QUERY_HEADER.size else None
+    return data[0] & _WITHOUT_FLAGS if len(data) >= _QUERY_HEADER.size else None
 
 
 def query_header(data: bytes) -> QueryHeader:
@@ -206,7 +211,7 @@ def query_header(data: bytes) -> QueryHeader:
         consistency, max_age = _QUERY_HEADER.unpack_from(data)
     except struct.error as error:
         raise ValueError(str(error)) from error
-    return QueryHeader(Consistency(consistency), max_age)
+    return QueryHeader(Consistency(consistency & _WITHOUT_FLAGS), max_age)
 
 
 def query_packet(data: bytes) -> bytes:

@@ -67,9 +67,7 @@ def _write_backup(cluster: GroupActors, path: Path, timeout: float, backup_id: s
     # Try the leader last to keep load off it.
     for node in sorted(cluster.nodes, key=lambda node: (node == leader, node)):
         try:
-            return _download_backup(
-                cluster.actor(node), cluster._name, path, backup_id, is_whole=not is_shard(cluster._display_name)
-            )
+            return _download_backup(cluster, node, path, backup_id)
         except _BackupUnavailable as error:
             failed[node] = error
         except DamagedBackup:  # another node's files may be intact
@@ -106,20 +104,22 @@ def _read_chunks(request: Callable[[int], Any], total_bytes: int) -> Iterator[by
         yield data
 
 
-def _download_backup(actor: Any, group: str, path: Path, backup_id: str, *, is_whole: bool) -> BackupHeader:
+def _download_backup(cluster: GroupActors, node: NodeId, path: Path, backup_id: str) -> BackupHeader:
+    actor = cluster.actor(node)
     if deadline_expired():  # before the node starts a backup whose ticket would be lost
         raise _BackupUnavailable("timed out: pass a larger timeout")
     ticket = _wait_for(actor.backup_begin.remote())
     try:
         while (header := _wait_for(actor.backup_header.remote(ticket))) is None:
             pass  # each call is a long poll
-        if is_whole and is_shard(header.group):
+        if is_shard(header.group) and not is_shard(cluster._display_name):
             name = object_name_of(header.group)
             raise BadConfiguration(
                 f"{name!r} has been sharded, so one file would lack keys. Take the backup again with "
                 f"rayraft.connect({name!r}).cluster.backup"
             )
-        if header.group != group and is_shard(header.group):  # the first shard of a group that was sharded online
+        is_sharded_online = header.group != cluster._name and is_shard(header.group)
+        if is_sharded_online and cluster._protocol_of(node) < 18:  # it would refuse to send its first shard
             _wait_for(call_node(actor, "backup_accept_shard", ticket))
         with BackupWriter(path) as writer:
             writer.write_header(msgspec.structs.replace(header, backup_id=backup_id))

@@ -8,7 +8,7 @@ import logging
 import os
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import ray
 from ray.runtime_env import RuntimeEnv
@@ -33,7 +33,6 @@ from rayraft.ray.spec import NodeSpec
 from rayraft.ray.startup.initial_class import open_initial_class
 from rayraft.ray.wire import OLDEST_PROTOCOL, PROTOCOL_VERSION, check_version
 
-T = TypeVar("T")
 PLUGINS_VARIABLE = "RAY_RUNTIME_ENV_PLUGINS"  # names the plugins that add keys to a runtime environment
 log = logging.getLogger("rayraft")
 READY_TIMEOUT_SECONDS = 5.0  # timeout for any of a group's actors to respond
@@ -163,7 +162,7 @@ class NewEnvironment:
         """Replace the actor ``old`` with one for ``specs`` in this environment."""
         return self.call(specs[0], replace_actor, old, specs)
 
-    def call(self, spec: NodeSpec, function: Callable[..., T], *arguments: Any) -> T:
+    def call[T](self, spec: NodeSpec, function: Callable[..., T], *arguments: Any) -> T:
         """Call ``function`` in this environment, on the machine named by ``spec``. Raises BadConfiguration."""
         try:
             reference = submit_on_machine(

@@ -1,6 +1,6 @@
 """Moves a node to the machine that now has its disk, keeping its ID and without copying data.
 
-Invariants (`check_moves` verifies the first three):
+Invariants (`tests/clusters/test_decisions.py` verifies the first three):
 
 1. A node moves only to its own disk, never to a copy or to the disk of another group with the same name.
 2. A node moves only to a machine that the placement allows and that has capacity for it.
@@ -113,24 +113,6 @@ def _disks_of(group: GroupRecord, node: NodeId, disk_survey: DiskSurvey) -> dict
         for disk in disk_survey.preferred_disks_of_kind(DiskKind.MEMBER)
         if disk.node == node and disk.identity and disk.identity.cluster_id == group.cluster_id and not disk.copied
     }
-
-
-def check_moves(
-    group: GroupRecord, stranded: Collection[NodeId], disk_survey: DiskSurvey, moves: Mapping[NodeId, NodeSpec]
-) -> None:
-    """Verify the invariants above independently of `plan_moves`."""
-    rules, staying = group.template.placement, [home for node, home in group.places.items() if node not in stranded]
-    for node, spec in moves.items():
-        (disk,) = [disk for disk in disk_survey.disks if (disk.place, disk.directory) == (spec.home, spec.directory)]
-        assert disk.identity is not None, "1: the disk belongs to a node"
-        assert (disk.identity.cluster_id, disk.node) == (group.cluster_id, node), "1: the disk belongs to this node"
-        assert not disk.copied, "1: the disk is not a copy"
-        others = [*staying, *(other.home for other in moves.values() if other is not spec)]
-        assert spec.home in [machine.place for machine in free_machines(disk_survey.machines, rules, others)], (
-            "2: the machine has capacity"
-        )
-        assert node in stranded, "3: a healthy node stays"
-        assert spec.home != group.places[node], "3: the old machine does not have the disk"
 
 
 class DiskFinder:

@@ -32,6 +32,7 @@ from rayraft.ray.admin.actors import error_message, errors_by_node, format_node_
 from rayraft.ray.admin.deadlines import independent_deadline, seconds_left
 from rayraft.ray.admin.group import GroupActors, new_client
 from rayraft.ray.discovery.names import is_shard, shard_number_of
+from rayraft.ray.dispatch import call_node
 from rayraft.ray.reports import received_reports
 from rayraft.ray.spec import NodeReport
 from rayraft.sharding.manifest import random_id
@@ -90,7 +91,10 @@ def stored_class_differences(cluster: GroupActors, node: NodeId, cls: type, *, s
 
 def _stored_classes(cluster: GroupActors, node: NodeId, *, strict: bool = False) -> StoredClasses | None:
     """Return the classes of the node's stored objects, or None if it cannot tell. The dry run checks them anyway."""
-    fields = ask_node(cluster, node, "left_behind", b"")
+    if cluster._protocol_of(node) < 18:
+        fields = ask_node(cluster, node, "left_behind", b"")
+    else:
+        fields = result_of(call_node(cluster.actor(node), "stored_classes"))
     if type(fields) is TimeoutError:
         message = (
             f"node {node} of {cluster.name!r} did not list the classes of its stored objects in time, so it is unknown "
@@ -134,7 +138,7 @@ def upgrade_built_in_class(groups: Sequence[GroupActors], upgrade_to: Callable[[
     cls = built_in_class_of(leaders)
     if cls is None:
         return
-    if others := {report.release or "an older version" for report in reports} - {__version__}:
+    if others := {report.release for report in reports} - {__version__}:
         # Otherwise the command of an older installation would downgrade the class.
         log.warning(
             f"{groups[0].name!r} keeps its version of {cls.__name__}, because this is rayraft {__version__}, and its "

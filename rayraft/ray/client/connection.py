@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextvars import copy_context
 from queue import SimpleQueue
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, cast
 
 import ray
 
@@ -23,9 +23,6 @@ from rayraft.ray.admin.deadlines import FOREVER, seconds_left
 from rayraft.ray.client.auto_init import guard_auto_init
 from rayraft.ray.private import CLIENT_WORKER_MODULE, ClientWorker, attach_to_client_worker, has_other_connections
 from rayraft.util.locks import new_rlock
-
-Arguments = ParamSpec("Arguments")
-Value = TypeVar("Value")
 
 PING_TIMEOUT_SECONDS = 1.0  # after a deadline, a server that is silent for this long counts as unreachable
 CLOSE_TIMEOUT_SECONDS = 3.0  # time for the server to acknowledge a disconnect
@@ -104,7 +101,9 @@ class RayClientConnection:
     def _deliver(self, on_reply: Callable[[Any], None], reply: Any) -> None:
         self._answered.put(functools.partial(on_reply, reply))
 
-    def bind(self, work: Callable[Arguments, Value], *, may_block: bool = False) -> Callable[Arguments, Value]:
+    def bind[**Arguments, Value](
+        self, work: Callable[Arguments, Value], *, may_block: bool = False
+    ) -> Callable[Arguments, Value]:
         """Return a function that runs ``work`` with this connection, on whichever thread calls it."""
 
         def bound(*args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:
@@ -124,7 +123,7 @@ class RayClientConnection:
             _thread.connection, _thread.may_block = before
             self._worker.select_context(context)
 
-    def run(self, work: Callable[[], Value], timeout_s: float) -> Value:
+    def run[Value](self, work: Callable[[], Value], timeout_s: float) -> Value:
         """Return the result of ``work``, which may block in Ray Client. Raises ClientClosed.
 
         Raises NoQuorum if the server is unreachable after ``timeout_s`` seconds, and leaves ``work`` to finish in the

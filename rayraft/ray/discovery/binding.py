@@ -168,18 +168,13 @@ def running_name(group: str) -> str:
 @honors_deadline
 def _ask_nodes(actors: list[Any]) -> Ancestry | None:
     """Return the ancestry according to the first of ``actors`` to respond, or None if none does."""
-    spec: NodeSpec | None = next(_replies(actors, "spec"), None)
-    if spec is None:
-        return None
-    if spec.cluster_id:
-        return Ancestry(spec.cluster_id, spec.ancestors)
-    identities = (report.identity for report in _replies(actors, "report"))  # an older version wrote the spec
-    return next((Ancestry(each.cluster_id, (each.recovered_from,)) for each in identities if each is not None), None)
+    spec = next(_specs(actors), None)
+    return None if spec is None else Ancestry(spec.cluster_id, spec.ancestors)
 
 
-def _replies(actors: list[Any], method: str) -> Iterator[Any]:
-    """Yield the actors' replies as they arrive. Uses futures, since Ray crashes if it shuts down during `ray.wait`."""
-    calls = [getattr(actor, method).remote().future() for actor in actors]
+def _specs(actors: list[Any]) -> Iterator[NodeSpec]:
+    """Yield the actors' specs as they arrive. Uses futures, since Ray crashes if it shuts down during `ray.wait`."""
+    calls = [actor.spec.remote().future() for actor in actors]
     with contextlib.suppress(TimeoutError):
         for call in futures.as_completed(calls, IDENTIFY_TIMEOUT_SECONDS):
             if call.exception() is None and not isinstance(call.result(), Exception):

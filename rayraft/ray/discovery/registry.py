@@ -107,21 +107,17 @@ def forget_destroyed(name: str, data_dir: str, groups: Iterable[tuple[str, str]]
 
 
 def with_group_record(spec: NodeSpec) -> NodeSpec:
-    """Bring the spec with which Ray restarts an actor up to date, in the two cases that are worth a call to the head.
-
-    The spec of an older version lacks the cluster ID, and the disk of a group that began with one node may predate the
-    others. A node with a blank disk is left alone, because the record may still describe an earlier group.
-    """
+    """Tell a restarted node of a group that began with one node about the others, which its disk may predate."""
     try:
         identity = read_identity(spec.directory)
     except StorageError:  # the node reports it
         return spec
-    if identity is None or (spec.cluster_id and len(identity.voters) != 1):
+    if identity is None or len(identity.voters) != 1:
         return spec
     record = find_record(spec.group, spec.data_dir)
-    if record is None or spec.cluster_id not in ("", record.cluster_id):
+    if record is None or record.cluster_id != spec.cluster_id:
         return spec
-    return replace(spec, cluster_id=record.cluster_id, highest_node_id=max(record.places, default=NO_NODE))
+    return replace(spec, highest_node_id=max(record.places, default=NO_NODE))
 
 
 def forget_latest_record(group: str) -> None:

@@ -6,7 +6,7 @@ import threading
 import time
 from pathlib import Path
 
-from rayraft.errors import StorageError, WrongVersion
+from rayraft.errors import StorageError
 from rayraft.machine.code.canonical import qualified_class_name
 from rayraft.machine.wire.requests import Consistency, Status, encode_queries, pack_calls
 from rayraft.raft.types import SnapshotMeta
@@ -119,21 +119,10 @@ class BackupSource:
             reason = error.__cause__ or error  # the outer message is about log compaction
             raise StorageError(f"node {self._spec.node_id} could not save its state for a backup: {reason}") from error
 
-    def accept_shard(self, ticket: str) -> None:
-        """Record that the caller knows the file to be one shard of several."""
-        with self._lock:
-            self._validate_ticket(ticket)
-            self._expected_group = self._group
-
     def read(self, ticket: str, offset: int) -> bytes:
         """Return the chunk at ``offset``, or empty bytes at the end of the file."""
         with self._lock:
             self._validate_ticket(ticket)
-            if self._group != self._expected_group:  # the caller could take the file for the whole object
-                raise WrongVersion(
-                    f"{self._spec.group!r} has been sharded, and this client would back up only its first shard. "
-                    "Upgrade rayraft on the client"
-                )
             return self._store.read(self._snapshot_meta, offset, CHUNK_BYTES)
 
     def end(self, ticket: str) -> None:
@@ -161,5 +150,5 @@ class BackupSource:
     def _clear(self) -> None:
         if self._ticket:
             self._snapshotter.close()
-        self._ticket, self._expected_group = "", self._spec.group
+        self._ticket = ""
         shutil.rmtree(self._directory, ignore_errors=True)

@@ -40,6 +40,7 @@ from rayraft.ray.discovery.link_offers import Offer, listen_for_links, local_lin
 from rayraft.ray.discovery.names import is_shard
 from rayraft.ray.private import call_before_submissions
 from rayraft.ray.process.directory_lease import host_watermark_path
+from rayraft.ray.process.disguises import reveal
 from rayraft.ray.process.divergence_search import search_for_cause
 from rayraft.ray.process.failure_detector import FailureDetector
 from rayraft.ray.process.garbage import TICK_SECONDS, CycleCollector
@@ -324,7 +325,7 @@ class RaftLoop:
         def receive(_: Replica) -> None:
             sender = messages[0].src  # the same for all
             self._transport.open_reply_slot(sender, slot)
-            self.guard.receive(messages)
+            self._transport.receive_through_ray(messages)
 
         self.post(receive, reject=lambda _: slot.put(b""))
         return _wait_for_reply(slot)
@@ -541,7 +542,8 @@ class RaftLoop:
                 if kind == Kind.MESSAGES:
                     if link.peer is not None:
                         link.peer.unanswered_since = FOREVER  # the peer has answered
-                    self.guard.receive(decode_messages(body))
+                    messages = decode_messages(body)
+                    self.guard.receive(messages if link.version >= 18 else reveal(messages))
                 elif self.guard.error is not None and kind in _CLIENT_REQUESTS:
                     refusal = reply(Status.FAILED, encode_node_error(self.guard.error))
                     link.send(Kind.REPLY, number, refusal)

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -49,7 +49,6 @@ from rayraft.storage.backup import BackupHeader
 from rayraft.storage.event_log import read_events
 from rayraft.storage.guards.provenance import record_archive_granted
 
-Result = TypeVar("Result")
 LEADER_WATCH_TIMEOUT_SECONDS = 30.0
 LIVENESS_LONG_POLL_SECONDS = 60.0
 SMALL_STATE_BYTES = 64 << 20  # bytes; below this, buffers and caches dominate the estimate of the object's size
@@ -177,12 +176,12 @@ class NodeService:
     # --- admin calls --------------------------------------------------------------------------------------------------
 
     def seal(self, archive: str = "") -> NodeReport:
-        """Dispatch the two requests that share this name in the protocol (`rayraft.ray.wire`)."""
+        """Seal the identity. Protocol 17 passes ``archive`` in place of calling `grant_archive`."""
         if archive:
-            self._grant_archive(archive)
+            self.grant_archive(archive)
         return self._bootstrap.seal()
 
-    def _grant_archive(self, url: str) -> None:
+    def grant_archive(self, url: str) -> None:
         """Start uploading to ``url``. This is for a stuck group, which cannot confirm the permission in its log."""
         if (loop := self.lifecycle.loop) is not None:
             record_archive_granted(self._disk.spec.directory, url, self._disk.spec.launch)
@@ -277,16 +276,23 @@ class NodeService:
 
         return self._run_when_state_is_idle(between_turns)
 
+    def stored_classes(self) -> tuple[Any, ...] | None:
+        """Return the fields of `StoredClasses`, or None if this node has not loaded the object."""
+        machine = self.lifecycle.machine
+        if machine is None:
+            return None
+        return self._run_when_state_is_idle(lambda _: tuple(machine.upgrades.stored_classes()))
+
     def left_behind(self, packed: bytes) -> Sequence[Any]:
         """Return the classes of stored objects that the code in ``packed`` does not define.
 
-        If ``packed`` is empty, return the fields of `StoredClasses`. See `rayraft.ray.wire`.
+        Protocol 17 passes empty bytes in place of calling `stored_classes`.
         """
         machine = self.lifecycle.machine
         if machine is None:
             return []
         if not packed:
-            return self._run_when_state_is_idle(lambda _: tuple(machine.upgrades.stored_classes()))
+            return self.stored_classes() or []
         self._check_memory_for_upgrade(0)
         return self._run_when_state_is_idle(lambda _: machine.upgrades.lost_classes(packed))
 
@@ -381,7 +387,7 @@ class NodeService:
         return self._backup().header(ticket)
 
     def backup_accept_shard(self, ticket: str) -> None:
-        self._backup().accept_shard(ticket)
+        """Do nothing. Clients of protocol 17 call this before they read the first of several shards."""
 
     def backup_read(self, ticket: str, offset: int) -> bytes:
         return self._backup().read(ticket, offset)
@@ -415,7 +421,7 @@ class NodeService:
                 "changed. Add memory, or shrink the object first"
             )
 
-    def _run_when_state_is_idle(self, function: Callable[[Replica], Result]) -> Result:
+    def _run_when_state_is_idle[Result](self, function: Callable[[Replica], Result]) -> Result:
         """Run ``function`` between event-loop iterations, once no other thread is reading the object's state.
 
         Loading a class would interfere with such a reader.

@@ -22,6 +22,7 @@ from rayraft.links.hub import Connection
 from rayraft.raft.types import AnyMessage, AppendEntries, NodeId, total_entry_size
 from rayraft.ray.discovery.link_offers import Offer
 from rayraft.ray.discovery.resolver import ActorResolver
+from rayraft.ray.process.disguises import disguise, is_from_protocol_17, reveal
 from rayraft.ray.process.runtime import Runtime
 from rayraft.ray.wire import decode_messages, encode_messages, split
 from rayraft.replica import Replica
@@ -125,6 +126,7 @@ class RayTransport:
         self._peers: dict[NodeId, Peer] = {}
         self._members: frozenset[NodeId] = frozenset()
         self.reply_slots: dict[NodeId, list[SimpleQueue[bytes]]] = {}  # reply slots for incoming remote calls
+        self._reads_extensions: set[NodeId] = set()  # the peers whose remote calls and replies show protocol 18
         self._next_call = 0
         self._closed = threading.Event()
         self._deadman_switch: DeadManSwitch | None = None  # created on first use
@@ -182,7 +184,8 @@ class RayTransport:
             if peer.links:
                 link = peer.links[-1]  # the newest
                 if link.writer.buffered_bytes < MAX_BUFFERED_BYTES:
-                    link.send(Kind.MESSAGES, NO_NUMBER, encode_messages(stamped))
+                    data = encode_messages(stamped if link.version >= 18 else disguise(stamped))
+                    link.send(Kind.MESSAGES, NO_NUMBER, data)
                 is_overdue = peer.record_send_and_check_overdue(time.monotonic())
                 if is_overdue:
                     if is_keepalive(batch[0]):
@@ -193,7 +196,7 @@ class RayTransport:
                         self._find_peer(node)  # tries a new connection
             elif self.reply_slots.get(node):
                 slot = self.reply_slots[node].pop()
-                slot.put(encode_messages(stamped))
+                slot.put(self._encode_for_ray(node, stamped))
             else:
                 self._call(node, peer, stamped)
 
@@ -403,6 +406,17 @@ class RayTransport:
                 slot.put(b"")
         self.reply_slots.clear()
 
+    def receive_through_ray(self, messages: list[AnyMessage]) -> None:
+        """Handle the batch in a remote call or its reply. No handshake has told the sender's protocol."""
+        if is_from_protocol_17(messages):
+            self._reads_extensions.discard(messages[0].src)
+        else:
+            self._reads_extensions.add(messages[0].src)
+        self._loop.guard.receive(reveal(messages))
+
+    def _encode_for_ray(self, node: NodeId, messages: list[AnyMessage]) -> bytes:
+        return encode_messages(messages if node in self._reads_extensions else disguise(messages))
+
     def _call(self, node: NodeId, peer: Peer, messages: list[AnyMessage]) -> None:
         """Send messages in a remote call. Drop them if the peer's actor is unknown or has too many calls pending."""
         now = time.monotonic()
@@ -412,7 +426,7 @@ class RayTransport:
         self._next_call += 1
         call = self._next_call
         peer.pending_calls[call] = now
-        parts = split(encode_messages(messages))
+        parts = split(self._encode_for_ray(node, messages))
         self._runtime.call(peer.actor.handle, "deliver", parts, partial(self._on_reply, node, peer, call))
 
     def _on_reply(self, node: NodeId, peer: Peer, call: int, answer: Any) -> None:
@@ -425,7 +439,7 @@ class RayTransport:
             self._loop.post(lambda replica: replica.raft.report_unreachable(node))
             return
         if messages:
-            self._loop.post(lambda _: self._loop.guard.receive(messages))
+            self._loop.post(lambda _: self.receive_through_ray(messages))
 
     def watch_peer_liveness(self, node: NodeId, on_end: Callable[[bool], None]) -> bool:
         """Keep a call pending on the peer. ``on_end`` is called on another thread with whether the call failed.

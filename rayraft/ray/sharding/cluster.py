@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from rayraft.archive.upload.source import ArchiveStatus
 from rayraft.client.config import ClientConfig
@@ -79,7 +79,6 @@ from rayraft.storage.backup import BackupHeader
 from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
 
 log = logging.getLogger("rayraft")
-T = TypeVar("T")
 
 
 def groups_of(name: str, running: Mapping[str, Any] | None = None) -> list[str]:
@@ -330,7 +329,7 @@ class ShardedCluster:
     def __iter__(self) -> Iterator[Cluster]:
         return iter(self.groups.values())
 
-    def _map_shards(self, work: Callable[[Cluster], T]) -> dict[int, T]:
+    def _map_shards[T](self, work: Callable[[Cluster], T]) -> dict[int, T]:
         groups = self.groups
         return dict(zip(groups, map_concurrently(work, groups.values()), strict=True))
 
@@ -565,8 +564,7 @@ class ShardedCluster:
 
         Raises ArchiveUnavailable, after all shards have stopped, if any shard's archive may be incomplete.
         """
-        limit = given_timeout(timeout)
-        return self._shut_down(limit)
+        return self._shut_down(given_timeout(timeout))
 
     def _shut_down(self, limit: float | None) -> bool:
         """Stop all shards as `shutdown` describes. ``limit`` is in seconds, and is None if the caller gave none."""

@@ -5,11 +5,13 @@ import logging
 import secrets
 from collections.abc import Iterator
 from functools import partial
+from typing import Any
 
 from rayraft.archive.mounts import UNMOUNTED
 from rayraft.archive.ownership import recorded_settings, retire
 from rayraft.archive.upload.source import ArchiveStatus
 from rayraft.errors import ArchiveFenced, ArchiveUnavailable, NoSuchGroup, RayraftError
+from rayraft.raft.types import NodeId
 from rayraft.ray.admin.actors import format_node_reasons, gather
 from rayraft.ray.admin.archive import (
     archive_status,
@@ -27,6 +29,7 @@ from rayraft.ray.admin.group import GroupActors, find_archive
 from rayraft.ray.admin.poison_commands import is_stuck
 from rayraft.ray.client.exit_hooks import call_before_disconnect
 from rayraft.ray.discovery.names import find_nodes, list_groups, object_name_of
+from rayraft.ray.dispatch import call_node
 from rayraft.ray.reports import received_reports, running_replicas
 from rayraft.ray.session import is_connected, owns_ray_cluster
 from rayraft.ray.startup.attempt import StartAttempt
@@ -127,7 +130,12 @@ def _confirm_while_stuck(cluster: Cluster, options: StartOptions, attempt: Start
         log.warning(f"{cluster.name!r} is stuck, so its archive cannot be changed. Call start again after the repair")
     elif not status.fenced:
         check_right_to_archive(cluster, options, attempt, status.url, is_stuck=True)
-        gather({node: cluster.actor(node).seal.remote(status.url) for node in cluster.nodes}, CONFIRM_SECONDS)
+        gather({node: _grant_archive(cluster, node, status.url) for node in cluster.nodes}, CONFIRM_SECONDS)
+
+
+def _grant_archive(cluster: Cluster, node: NodeId, url: str) -> Any:
+    actor = cluster.actor(node)
+    return actor.seal.remote(url) if cluster._protocol_of(node) < 18 else call_node(actor, "grant_archive", url)
 
 
 def _warn_about_followers(cluster: Cluster) -> None:

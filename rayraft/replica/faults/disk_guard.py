@@ -35,12 +35,11 @@ from rayraft.errors import LostDisk
 from rayraft.raft.log import HistoryForked, LogRegressed
 from rayraft.raft.quorum import VoteResult, vote_result
 from rayraft.raft.raft import Raft
-from rayraft.raft.types import NO_NODE, AnyMessage, AppendResponse, NodeId, RequestVote, StateDigest, VoteResponse
+from rayraft.raft.types import NO_NODE, AnyMessage, AppendResponse, Extension, NodeId, RequestVote, VoteResponse
 from rayraft.storage.guards.lineage import DiskLineage, Position
 from rayraft.storage.guards.lineage_store import LineageStore
 
-# A stamp travels as the digest of an entry that cannot exist.
-STAMP_INDEX = -1
+STAMP_EXTENSION = "stamp"
 GRACE_ELECTION_TIMEOUTS = 3  # how long after the first answer a node on probation waits for the other voters
 UNKNOWN_PEER_ELECTION_TIMEOUTS = 15  # how long a sole voter waits for nodes that its log does not mention
 GOSSIP_ELECTION_TIMEOUTS = 2  # the interval at which a node announces and saves new positions
@@ -63,8 +62,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
     log_tail: tuple[int, int]  # the term and index of its last entry
     wants_answer: bool
     split: str
-    # The recipient's incarnation that the sender last heard from, or 0. None comes from a version without this field.
-    in_reply_to: int | None = None
+    in_reply_to: int  # the recipient's incarnation that the sender last heard from, or 0
 
 
 class Stamp(msgspec.Struct, frozen=True, array_like=True):
@@ -102,7 +100,7 @@ class DiskGuard:
     Invariants (`check` verifies 1 to 3 and 8; the simulator verifies the rest):
 
     1. No Raft message passes in either direction on probation or after a split.
-    2. A stamped message reaches Raft only from this group, from the latest known incarnation of a disk that has not
+    2. A message reaches Raft only from this group, from the latest known incarnation of a disk that has not
        forked, and after that process's report has been merged.
     3. A node announces only what is durable: its incarnation and its position.
     4. Probation leaves no trace on any peer, so a node can still start once it has the right disk back.
@@ -153,7 +151,7 @@ class DiskGuard:
         self.error: LostDisk | None = None  # why this node must not serve clients
 
         # What it has exchanged with each peer.
-        self._stamps: dict[NodeId, StateDigest] = {}  # for the peers that were sent the current revision
+        self._stamps: dict[NodeId, Extension] = {}  # for the peers that were sent the current revision
         self._admitted: dict[NodeId, bytes] = {}  # the stamp with which each peer's batches skip all checks
         self._merged: dict[NodeId, tuple[int, int]] = {}  # the incarnation and revision of each peer's last report
         self._last_heard: dict[NodeId, int] = {}  # the incarnation that sent each peer's latest stamp
@@ -229,7 +227,7 @@ class DiskGuard:
         if stamp is not None:
             return [stamp, *messages]
         first = messages[0]
-        if type(first) is StateDigest and first.index == STAMP_INDEX:  # one of this guard's own reports
+        if type(first) is Extension and first.kind == STAMP_EXTENSION:  # one of this guard's own reports
             return messages
         if not self._takes_part:
             return []
@@ -242,7 +240,7 @@ class DiskGuard:
         if not batch:
             return
         first = batch[0]
-        has_admitted_stamp = type(first) is StateDigest and first.digest == self._admitted.get(first.src)
+        has_admitted_stamp = type(first) is Extension and first.payload == self._admitted.get(first.src)
         messages = batch[1:]
         if not has_admitted_stamp:
             messages = self._screen(batch)
@@ -269,14 +267,10 @@ class DiskGuard:
         first = batch[0]
         node = first.src
         self._fold_acknowledgments()
-        if not isinstance(first, StateDigest) or first.index != STAMP_INDEX:  # from a version without stamps
-            self._admitted.pop(node, None)
-            self._note_answer(node)
-            if not self._takes_part or self._lineage_of(node).forked:
-                return ()
-            return batch
+        if not isinstance(first, Extension) or first.kind != STAMP_EXTENSION:
+            return ()
 
-        stamp = _decode_stamp(first.digest)
+        stamp = _decode_stamp(first.payload)
         messages = batch[1:]
         is_misdirected = stamp.cluster_id != self._cluster_id or first.dst != self._raft.id or node == self._raft.id
         if is_misdirected:
@@ -293,7 +287,7 @@ class DiskGuard:
         if self._best_peer_tail > _NO_ENTRY:  # votes are still filtered, so the stamp cannot be admitted yet
             return [message for message in messages if not self._elects_shorter_log(message)]
         if stamp.report is None:  # later batches begin with the same bytes, and need no screening
-            self._admitted[node] = first.digest
+            self._admitted[node] = first.payload
         return messages
 
     def _is_current(self, node: NodeId, stamp: Stamp) -> bool:
@@ -351,9 +345,7 @@ class DiskGuard:
         self._merge_report(node, stamp, report)
         self._note_log_tail(node, report)
 
-        # Invariant 7. A version that does not say whom it answers is taken to answer this process.
-        answers_this_process = report.in_reply_to in (self._incarnation, None)
-        if answers_this_process:
+        if report.in_reply_to == self._incarnation:  # invariant 7
             self._note_answer(node)
             if report.is_active:  # it has heard from the others, and its report includes what they remember
                 self.stop_awaiting(self.awaited_peers)
@@ -680,7 +672,7 @@ class DiskGuard:
         self._reports_due[node] = self._reports_due.get(node, False) or wants_answer
         self.next_tick = _AT_ONCE
 
-    def _report_message(self, node: NodeId, *, wants_answer: bool) -> StateDigest:
+    def _report_message(self, node: NodeId, *, wants_answer: bool) -> Extension:
         """Return a stamp for ``node`` that carries everything this node knows about the disks."""
         report = Report(
             lineages=self._lineages,
@@ -693,9 +685,9 @@ class DiskGuard:
         )
         return self._stamp_message(node, report)
 
-    def _stamp_message(self, node: NodeId, report: Report | None) -> StateDigest:
+    def _stamp_message(self, node: NodeId, report: Report | None) -> Extension:
         stamp = Stamp(self._cluster_id, self._incarnation, self._revision, report)
-        return StateDigest(0, self._raft.id, node, STAMP_INDEX, _encode_stamp(stamp))
+        return Extension(0, self._raft.id, node, STAMP_EXTENSION, _encode_stamp(stamp))
 
     def _stale_error(self, reason: str) -> LostDisk:
         return LostDisk(

@@ -27,7 +27,7 @@ from rayraft.replica.memory.pausing import ApplyPause
 from rayraft.replica.queries.query_runner import PreparedQuery, QueryRunner
 from rayraft.replica.status import Counters
 
-_LINEARIZABLE_PREFIX = bytes([Consistency.LINEARIZABLE])
+_LINEARIZABLE = int(Consistency.LINEARIZABLE)
 NO_LEASES_MESSAGE = (
     "read='lease' needs a bound on clock drift, and this group has none: start it with "
     "settings=rayraft.Settings(max_clock_drift=0.01), or use the default, read='linearizable'"
@@ -68,9 +68,9 @@ class ReadHandler:
 
     def can_serve_now(self, queries: bytes, now: float) -> bool:
         """Return whether the queries can be served now. If so, `run` them; otherwise `submit` them."""
-        if queries[:1] == _LINEARIZABLE_PREFIX or self._health.halted is not None or self._apply_pause.readers:
-            return False
         kind = consistency_of(queries)
+        if kind == _LINEARIZABLE or self._health.halted is not None or self._apply_pause.readers:
+            return False
         if kind == Consistency.LEASE:
             return self._raft.can_serve_lease_read(now)
         return kind == Consistency.STALE and now - self._raft.fresh_as_of <= query_header(queries).max_age
@@ -81,7 +81,7 @@ class ReadHandler:
         self.new_reads.append(pending)
         self.collector.callers.add(link)
         # Other reads may need no round, so they fill the batch instead of waiting for it.
-        self.collector.size += len(queries) if queries[:1] == _LINEARIZABLE_PREFIX else MAX_HELD_BYTES
+        self.collector.size += len(queries) if consistency_of(queries) == _LINEARIZABLE else MAX_HELD_BYTES
 
     def start_new_reads(self) -> None:
         """Pass the new reads to the core, unless they wait for more."""
@@ -93,7 +93,7 @@ class ReadHandler:
         arrived, self.new_reads = self.new_reads, []
         for pending in arrived:
             try:
-                if consistency_of(pending.queries) == _LINEARIZABLE_PREFIX[0]:
+                if consistency_of(pending.queries) == _LINEARIZABLE:
                     raft.read_index(pending)
                 elif (consistency := query_header(pending.queries).consistency) is Consistency.LEASE:
                     self._start_lease_read(pending)
@@ -153,7 +153,7 @@ class ReadHandler:
         if not raft.is_leader and (raft.removed or not raft.stores_data):
             return reply(Status.FAILED, b"this node stores no data. Query another node")
         # A follower with a stale state may not have received the keys yet.
-        is_old = queries[0] == Consistency.STALE and not raft.is_leader
+        is_old = consistency_of(queries) == Consistency.STALE and not raft.is_leader
         return PreparedQuery(query_packet(view_if_large(queries)), Status.TOO_STALE if is_old else Status.WRONG_SHARD)
 
     def _reply(self, pending: PendingRead, data: bytes) -> None:

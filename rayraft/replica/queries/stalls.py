@@ -5,12 +5,10 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from rayraft.raft.raft import Raft
-from rayraft.raft.types import AnyMessage, NodeId, StateDigest
+from rayraft.raft.types import AnyMessage, Extension, NodeId
 from rayraft.replica.clock import TurnClock
 
-# A stall report is a `StateDigest` with this pseudo-index. In place of a digest it has the names of the methods, or
-# nothing once the stall is over.
-STALL_REPORT_INDEX = -2  # the disk guard's stamps use -1
+STALL_EXTENSION = "stall"  # its payload has the names of the methods, or nothing once the stall is over
 REPORT_INTERVAL_FRACTION = 0.1  # of the election timeout
 REPORT_LIFETIME_SECONDS = 10.0  # long enough for a node that has exited to restart
 
@@ -63,10 +61,10 @@ class QueryStalls:
     def _report(self, methods: frozenset[str]) -> None:
         raft, names = self._raft, " ".join(sorted(methods)).encode()
         peers = sorted(set(raft.configuration.members()) - {raft.id})
-        self._send([StateDigest(raft.term, raft.id, peer, STALL_REPORT_INDEX, names) for peer in peers])
+        self._send([Extension(raft.term, raft.id, peer, STALL_EXTENSION, names) for peer in peers])
 
-    def on_report(self, message: StateDigest) -> None:
-        if methods := frozenset(message.digest.decode().split()):
+    def on_report(self, message: Extension) -> None:
+        if methods := frozenset(message.payload.decode().split()):
             self.reports[message.src] = StallReport(methods, self._clock.read() + REPORT_LIFETIME_SECONDS)
         else:
             self.reports.pop(message.src, None)

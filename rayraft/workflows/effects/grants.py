@@ -118,12 +118,13 @@ class RunGrant(Holding):
 
     def _obtain_foreign(self, timeout: float | None, is_cleanup: bool, job: Sequence[Any] = ()) -> WaitGenerator[Any]:
         request = self.request
-        keeps_copy = self.is_foreign_job and (yield from forward_jobs(self._run.coordinator, request.coordinator.name))
+        if self.is_foreign_job:
+            yield from forward_jobs(self._run.coordinator, request.coordinator.name)
         since = uptime()
 
         def make(ticket: str, response: Any) -> Any:
             if response:
-                self._job_copy = copy_job(request, response) if keeps_copy else ()
+                self._job_copy = copy_job(request, response) if self.is_foreign_job else ()
                 self.foreign = Holding(Mailbox.for_handle(request.coordinator), ticket, request.ttl, since)
             return response
 

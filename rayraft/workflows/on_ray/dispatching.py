@@ -22,7 +22,6 @@ from rayraft.workflows.on_ray.environment import (
     preserve_environment,
 )
 from rayraft.workflows.outcomes import pack_error
-from rayraft.workflows.paused_runs import pause_pool
 
 log = logging.getLogger("rayraft")
 CreateWorkers = Callable[[str, str, int, dict[str, Any]], None]  # takes group, pool, generation and runtime_env
@@ -35,7 +34,6 @@ NO_WORKERS_MESSAGE = (
     "no worker can be started in the runtime environment of this run: {}. Call start() on rayraft.Flow(coordinator, "
     "name, function, ...) to resume it in the caller's environment, or fix the cause and call retry()"
 )
-ENVIRONMENT_LOST_REASON = "this Ray cluster does not have the environment or one of its packages"
 ENVIRONMENT_BROKEN_REASON = (
     "Ray cannot set it up, or rayraft is not installed in it (see runtime_env_setup-*.log in Ray's logs)"
 )
@@ -101,11 +99,11 @@ class PoolReconciler:
                 log.warning("cannot create workflow workers for %r: %s", self._group, type(error).__name__)
         environment = find_environment(self._group, key)
         if launches.backoff.attempts >= MAX_ATTEMPTS and not has_actors:
-            if environment is None and pause_pool(self._coordinator, key):
+            if environment is None:
+                self._coordinator.pause_pool(key)
                 del self._launch_attempts_by_pool[key]
                 return
-            cause = ENVIRONMENT_LOST_REASON if environment is None else ENVIRONMENT_BROKEN_REASON
-            reason = NO_WORKERS_MESSAGE.format(cause)
+            reason = NO_WORKERS_MESSAGE.format(ENVIRONMENT_BROKEN_REASON)
             failed_runs = self._coordinator.fail_pool(key, pack_error(FlowStopped(reason)), reason)
             if failed_runs:
                 del self._launch_attempts_by_pool[key]

@@ -42,7 +42,7 @@ from rayraft.workflows.on_ray.actors import create_actors, pool_actors, serve_gr
 from rayraft.workflows.on_ray.dispatching import PoolReconciler
 from rayraft.workflows.on_ray.environment import Environment, find_environment, preserve_environment
 from rayraft.workflows.on_ray.tasks import externalize, launch, wait_releasing_cpus
-from rayraft.workflows.paused_runs import count_paused, pause_pool
+from rayraft.workflows.paused_runs import count_paused
 from rayraft.workflows.values import code
 
 log = logging.getLogger("rayraft")
@@ -358,14 +358,16 @@ def resume_workers(coordinator: Handle, *, was_down: bool = False) -> None:
         replaced = [key for key in adopted if key.partition(POOL_KEY_SEPARATOR)[2] == modules]
         if replaced or coordinator.displaced_runs(own + (POOL_KEY_SEPARATOR + modules if modules else "")):
             ensure_workers(coordinator, modules, replaced)
-    are_paused = [pause_pool(coordinator, key) for key in lost if key not in adopted]
+    abandoned = [key for key in lost if key not in adopted]
+    for key in abandoned:
+        coordinator.pause_pool(key)
     restore_workers(coordinator)
-    if are_paused:
-        fate = "They are paused until then" if all(are_paused) else "Until then, a run that is due fails"
+    if abandoned:
         log.warning(
             f"{sum(lost.values()) - sum(adopted.values())} unfinished workflow run(s) of {group!r} were started in a "
             "runtime environment that this Ray cluster does not have. Call rayraft.start from a job with that "
-            f"environment, or move them to this one with Flows.resume(), Flows.upgrade() or Flow.start(). {fate}"
+            "environment, or move them to this one with Flows.resume(), Flows.upgrade() or Flow.start(). They are "
+            "paused until then"
         )
     if count := sum(runs for key, runs in adopted.items() if key.partition(POOL_KEY_SEPARATOR)[0] != own):
         log.warning(

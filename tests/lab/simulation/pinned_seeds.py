@@ -76,7 +76,7 @@ def an_unreachable_removed_node_is_awaited(patch: Patch) -> None:
 
 def a_delayed_report_ends_probation(patch: Patch) -> None:
     """A report that predates the lost writes vouches for a rolled-back disk."""
-    edit_method(patch, DiskGuard, "_on_report", "report.in_reply_to in (self._incarnation, None)", "True")
+    edit_method(patch, DiskGuard, "_on_report", "report.in_reply_to == self._incarnation", "True")
 
 
 def an_excluded_clone_reports_a_split(patch: Patch) -> None:

@@ -49,9 +49,8 @@ def test_new_voter_restarted_with_an_empty_log_can_still_help_elect_a_leader() -
     assert [process.node for process in group.processes if process.raft.is_leader] == [other]
 
 
-def test_peer_report_message_decodes_with_a_missing_optional_field_or_extra_fields() -> None:
+def test_peer_report_message_decodes_with_extra_fields() -> None:
     fields = [{}, True, 1, (1, 1), False, ""]
-    assert msgspec.convert(fields, Report).in_reply_to is None
     assert msgspec.convert([*fields, 7, "a later field"], Report).in_reply_to == 7
 
 

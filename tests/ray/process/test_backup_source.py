@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from rayraft.errors import StorageError, WrongVersion
+from rayraft.errors import StorageError
 from rayraft.ray.admin.group import GroupActors
 from rayraft.ray.process import backup_source
 from rayraft.ray.process.service import NodeService
@@ -83,19 +83,6 @@ def test_abandoned_backup_file_is_deleted_after_a_timeout(
         node.backup_read(ticket, 0)
     monkeypatch.undo()
     assert node.backup_read(saved(node), 0), "the next one is not disturbed"
-
-
-def test_older_client_cannot_download_the_first_shard_as_a_complete_backup(
-    node: NodeService, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(backup_source, "known_shard_count", lambda shard: 2)
-    for _ in range(2):  # one caller's acceptance does not carry over to the next
-        ticket = saved(node)
-        with pytest.raises(WrongVersion, match="only its first shard"):
-            node.backup_read(ticket, 0)
-        node.backup_accept_shard(ticket)
-        assert node.backup_read(ticket, 0)
-        node.backup_end(ticket)
 
 
 def test_leftover_backup_file_is_deleted_on_restart(node: NodeService, order: Order) -> None:

@@ -90,8 +90,6 @@ def test_tombstone_of_a_stopped_node_is_readable_after_an_earlier_torn_write(tmp
     assert [has_tombstone(eleven, host) for host in ("aaaa", "bbbb", "cccc")] == [True, True, False]
     assert not has_tombstone(one, "aaaa")
     assert not os.listdir(eleven.directory), "a node can still be founded there"
-    (Path(eleven.directory) / "left-host").write_text("cccc")  # as commit 62b379c does
-    assert has_tombstone(eleven, "cccc")
 
 
 class Ends:

@@ -26,6 +26,7 @@ from rayraft.ray.sharding.upgrading import upgrade_shards
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.startup import plan
 from rayraft.ray.startup.stored_code import reconcile_code
+from rayraft.ray.wire import PROTOCOL_VERSION
 
 SLOW_SECONDS, DEADLINE_SECONDS = 100.0, 120.0
 
@@ -117,8 +118,11 @@ def slow_group(monkeypatch: pytest.MonkeyPatch, delay: float) -> Mock:
     code = fingerprint_class(Original, [], {})
     monkeypatch.setattr(upgrades, "result_of", lambda call: code if delay <= seconds_left() else TimeoutError())
     monkeypatch.setattr(upgrades, "read_attached_sources", lambda founding: None)
+    monkeypatch.setattr(upgrades, "call_node", Mock())
     report = Mock(NodeReport, node_id=1, version=1, machine="Edited", replica=None)
-    return Mock(quick_reports=lambda: {1: report}, leader_report=lambda timeout_s: (report, None))
+    group = Mock(quick_reports=lambda: {1: report}, leader_report=lambda timeout_s: (report, None))
+    group._protocol_of.return_value = PROTOCOL_VERSION
+    return group
 
 
 def start_edited(group: Mock, origin: Origin, stuck: str = "") -> None:

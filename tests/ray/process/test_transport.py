@@ -20,7 +20,7 @@ from rayraft.ray.process.transport import (
     MAX_PROBE_INTERVAL_SECONDS,
     RayTransport,
 )
-from rayraft.ray.wire import decode_messages
+from rayraft.ray.wire import PROTOCOL_VERSION, decode_messages
 
 BEAT = Heartbeat(term=1, src=1, dst=2, commit=0)
 
@@ -235,7 +235,7 @@ def test_late_reply_from_a_previous_process_does_not_replace_the_new_offer(monke
 
 
 def test_large_append_ends_its_frame() -> None:
-    sender, link = transport_of_first_node(), Mock(writer=Mock(buffered_bytes=0))
+    sender, link = transport_of_first_node(), Mock(writer=Mock(buffered_bytes=0), version=PROTOCOL_VERSION)
     sender._peer(2).links.append(link)
     large = AppendEntries(1, 1, 2, 0, 0, 0, (Entry(1, 1, EntryKind.COMMAND, bytes(transport.FULL_BATCH_BYTES)),))
     sender.send([BEAT, large, large, BEAT, BEAT])
@@ -245,7 +245,7 @@ def test_large_append_ends_its_frame() -> None:
 @pytest.mark.parametrize(("stamp", "redials"), [(0.0, False), (1.0, True)])
 def test_only_a_node_that_reads_responses_redials(stamp: float, redials: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     run = Run(monkeypatch)
-    run.peer.links.append(Mock(writer=Mock(buffered_bytes=0)))
+    run.peer.links.append(Mock(writer=Mock(buffered_bytes=0), version=PROTOCOL_VERSION))
     monkeypatch.setattr(run.transport, "_find_peer", find_peer := Mock())
     for _ in range(20):
         run.now += 0.1

@@ -55,15 +55,15 @@ def test_unpickling_an_older_group_record_copies_its_cluster_id_into_its_node_sp
     assert pickle.loads(pickle.dumps(record)).template.cluster_id == "c"
 
 
-def test_older_node_spec_gets_the_cluster_id_of_its_group_once_its_disk_is_initialized(
+def test_restarted_founder_of_a_one_node_group_learns_of_later_nodes(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(registry, "find_record", lambda *_: GroupRecord(OLD_SPEC, "c", {}, {}))
-    spec = replace(OLD_SPEC, directory=str(tmp_path))
-    assert with_group_record(spec).cluster_id == ""
-    create_identity(tmp_path, group="g", cluster_id="c", node_id=1, voters=(1, 2, 3))
-    assert with_group_record(spec).cluster_id == "c"
-    assert with_group_record(replace(spec, cluster_id="d")).cluster_id == "d"
+    monkeypatch.setattr(registry, "find_record", lambda *_: GroupRecord(OLD_SPEC, "c", {1: at("a"), 3: at("b")}, {}))
+    spec = replace(OLD_SPEC, directory=str(tmp_path), cluster_id="c")
+    assert with_group_record(spec) == spec
+    create_identity(tmp_path, group="g", cluster_id="c", node_id=1, voters=(1,))
+    assert with_group_record(spec).highest_node_id == 3
+    assert not with_group_record(replace(spec, cluster_id="d")).highest_node_id
 
 
 def test_start_rejects_a_mix_of_disks_from_before_and_after_a_disaster_recovery(

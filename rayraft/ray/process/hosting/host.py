@@ -42,7 +42,6 @@ EXIT_GRACE_SECONDS = 1.0  # time for this process to exit; Ray kills its childre
 PROCESS_START_RETRY_SECONDS = 1.0  # delay after a process fails to start
 NODE_STOP_TIMEOUT_SECONDS = 10.0  # time allowed for a node to close its disk
 TOMBSTONES_FILE = "ended-nodes"
-LEGACY_TOMBSTONE_FILE = "left-host"  # legacy file in a node's directory, naming the last host that stopped the node
 
 
 class Host:
@@ -197,10 +196,10 @@ def write_tombstone(spec: NodeSpec, host: str) -> None:
 
 def has_tombstone(spec: NodeSpec, host: str) -> bool:
     """Return whether ``host`` has stopped the node, which may now run under another actor."""
-    return (
-        _tombstone_line(spec, host) in _read_or_empty(_tombstone_file(spec))
-        or _read_or_empty(Path(spec.directory) / LEGACY_TOMBSTONE_FILE) == host.encode()
-    )
+    try:
+        return _tombstone_line(spec, host) in _tombstone_file(spec).read_bytes()
+    except OSError:
+        return False
 
 
 def _tombstone_file(spec: NodeSpec) -> Path:
@@ -215,10 +214,3 @@ def _tombstone_file(spec: NodeSpec) -> Path:
 
 def _tombstone_line(spec: NodeSpec, host: str) -> bytes:
     return f"{host} {spec.group}:{spec.node_id}\n".encode()
-
-
-def _read_or_empty(path: Path) -> bytes:
-    try:
-        return path.read_bytes()
-    except OSError:
-        return b""
