@@ -42,7 +42,7 @@ def archive_until_next_snapshot(directory: Path, state_bytes: int, value_bytes: 
     meta = SnapshotMeta(1, 1)
     machine.apply(SteadyLeader(SteadyLoad(0, rate), WriterTuning(), 1).entries(1, 1, 0)[0])
     for key in range(state_bytes // value_bytes):
-        machine.run_commands(pack_calls([encode_call("put", (str(key), os.urandom(value_bytes)), {})]))
+        machine.commands.apply(pack_calls([encode_call("put", (str(key), os.urandom(value_bytes)), {})]))
     snapshots.save(meta, machine.save)
     load = SteadyLoad(snapshots.size(meta), rate)
     leader = SteadyLeader(load, WriterTuning(), SNAPSHOT_ENTRIES, snapshots.read)

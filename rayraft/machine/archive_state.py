@@ -136,6 +136,8 @@ class ArchiveState(msgspec.Struct):
     def dump(self) -> bytes:
         return b"" if self.attachment is None else msgspec.msgpack.encode(self)
 
-    @classmethod
-    def load(cls, data: bytes) -> ArchiveState:
-        return msgspec.msgpack.decode(data, type=cls) if data else cls()
+    def load(self, data: bytes) -> None:
+        """Replace this state with the result of `dump`."""
+        saved = msgspec.msgpack.decode(data, type=ArchiveState) if data else ArchiveState()
+        for name in self.__struct_fields__:
+            setattr(self, name, getattr(saved, name))

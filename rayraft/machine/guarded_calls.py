@@ -47,10 +47,6 @@ class GuardedCalls:
         services = self._instance.services
         return self._instance.version, services.shard.last_move, len(services.argument_classes)
 
-    @property
-    def has_guards(self) -> bool:
-        return bool(self._instance.guards)
-
     def run_command(self, name: str, command: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Run a command if its guard holds, and otherwise return `NOT_READY`."""
         self.has_passed = False

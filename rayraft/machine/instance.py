@@ -84,6 +84,11 @@ class Instance:
         """The number of upgrades that led to the current class."""
         return self.last_upgrade.version
 
+    @property
+    def is_in_memory(self) -> bool:
+        """Whether all of the state is in memory. Otherwise a forked child can save and hash it, but not query it."""
+        return not self.rows.next_table  # `RowStore.in_use`, without a call on the hot path
+
     def use_class(self, loaded: LoadedClass, upgraded: Upgraded) -> None:
         """Switch to another class. The caller then replaces the object."""
         self._set_class(loaded, upgraded)
@@ -112,6 +117,10 @@ class Instance:
     def changed_variables(self) -> dict[VariableKey, Any]:
         """Return the class attributes and globals that a snapshot includes."""
         return self.class_state.changed_attributes() | self.global_state.changed_values()
+
+    def roots(self) -> list[Any]:
+        """Return the object, and the class attributes and globals that are saved with it."""
+        return [self.obj, *self.changed_variables().values()]
 
     def load_packed_class(self, packed: bytes) -> LoadedClass:
         with current_rows(None):  # a DiskDict in a global variable or a default is not part of the state

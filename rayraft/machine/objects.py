@@ -180,7 +180,7 @@ class ObjectMachine:
         self.recorder: OutcomeRecorder | None = None  # collects the errors of commands
         self.query_clock: Callable[[], int] | None = None  # the time that queries see
         self.slow_query: UserCall | None = None  # a query that may still be running in another thread
-        self.on_result: Callable[[bool], None] = lambda is_large: None  # see `StateMachine.watch_results`
+        self.on_result: Callable[[bool], None] = lambda is_large: None  # see `CommandRunner`
 
         self._bind_class()
         if not blank:

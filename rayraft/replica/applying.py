@@ -12,21 +12,20 @@ import traceback
 from collections.abc import Callable
 from typing import BinaryIO
 
-from rayraft.machine.protocol import StateMachine
+from rayraft.machine.checks.replay_inputs import ReplayInputs
+from rayraft.machine.protocol import CommandRunner, Replies, StateMachine
 from rayraft.machine.sharding.isolation.refusals import StrayCommand
-from rayraft.machine.wire.requests import RequestKey
+from rayraft.machine.wire.fragments import Reassembly
 from rayraft.raft.log import RaftLog
 from rayraft.raft.repairs import Repair, decode_repair
 from rayraft.raft.types import Entry, EntryKind
-from rayraft.replica.faults.call_by_call import apply_call_by_call, encoded_call_at, format_call, upgrade_class
+from rayraft.replica.faults.call_by_call import CallByCallMachine, encoded_call_at, format_call, upgrade_class
 from rayraft.replica.faults.divergence_check import DivergenceCheck
 from rayraft.replica.faults.health import HaltReason, StateHealth
 from rayraft.replica.faults.replay_check import ReplayCheck
 from rayraft.replica.keepalive import Keepalive
 from rayraft.replica.status import RepairKey, Stuck, repair_key
 from rayraft.storage.crash_marker import CrashMarker
-
-type Replies = list[tuple[RequestKey, bytes]]
 
 _DIGEST_ENTRY_KIND = EntryKind.DIGEST  # an enum member lookup is slower than a global's
 MAX_CRASHES_PER_ENTRY = 3  # process crashes allowed per entry; the second one identifies the poison call
@@ -54,6 +53,9 @@ class EntryApplier:
         self,
         log: RaftLog,
         machine: StateMachine,
+        commands: CommandRunner,
+        fragments: Reassembly,
+        inputs: ReplayInputs,
         crash_marker: CrashMarker,
         health: StateHealth,
         state_check: DivergenceCheck,
@@ -62,9 +64,11 @@ class EntryApplier:
         keepalive: Keepalive,
     ) -> None:
         self._keepalive = keepalive
-        machine.watch_results(keepalive.watch_result)
         self._log = log
         self._machine = machine
+        self._commands = commands
+        self._fragments = fragments
+        self._inputs = inputs
         self._health = health
         self._divergence_check = state_check
         self._halt = halt
@@ -77,7 +81,7 @@ class EntryApplier:
         """Replace the state with that of a snapshot at ``index``."""
         self._machine.restore(state)
         self._applied_repairs.clear()
-        self._machine.services.refusals.known.clear()  # they may come from an incorrect state
+        self._commands.services.refusals.known.clear()  # they may come from an incorrect state
         self._replay_check.on_restored(index)
         if self._health.halted is not None:  # the outcomes that this node has stored may come from an incorrect state
             self._replay_check.on_state_replaced()
@@ -109,9 +113,9 @@ class EntryApplier:
             is_ordinary = index != crash_record.suspect and index < self._log.repairs.lowest_target_index
             apply = self._machine.apply if is_ordinary else self._apply_crashed_or_repaired_entry
             # An entry that may take long runs under the keepalive, so that the other nodes still hear from this one.
-            if self._machine.fragments.received:  # it may complete a large request
+            if self._fragments.received:  # it may complete a large request
                 outcome = self._keepalive.run(apply, entry)
-            elif self._machine.has_bulk_commands:  # usually short, but not always
+            elif self._commands.has_bulk_commands:  # usually short, but not always
                 outcome = self._keepalive.watch(apply, entry)
             else:
                 outcome = apply(entry)
@@ -135,7 +139,7 @@ class EntryApplier:
             self._crash_marker.record_survival()
 
         # Halt if the entry's commands had other outcomes than when they first ran.
-        recorder = self._machine.recorder
+        recorder = self._inputs.recorder
         if recorder is not None:
             refusal = self._replay_check.refusal(entry, recorder)  # why to halt, or empty
             if refusal:
@@ -171,7 +175,7 @@ class EntryApplier:
         self._clear_recorder()
 
     def _clear_recorder(self) -> None:
-        if (recorder := self._machine.recorder) is not None:
+        if (recorder := self._inputs.recorder) is not None:
             recorder.errors.clear()
             recorder.record = None
             recorder.commands = 0
@@ -179,9 +183,10 @@ class EntryApplier:
     def _apply_repaired(self, entry: Entry, repairs: list[Repair], begin: Callable[[int, int], None]) -> Replies:
         for repair in repairs:
             if repair.upgrade:
-                upgrade_class(self._machine, repair.upgrade)
+                upgrade_class(self._commands, repair.upgrade)
         skipped = {repair.skipped for repair in repairs if repair.skipped is not None}
-        return apply_call_by_call(self._machine, entry, skipped, begin)
+        target = CallByCallMachine(self._commands, self._fragments.whole_entry(entry), skipped, begin)
+        return self._machine.apply(entry, target)
 
     def _apply_crashed_or_repaired_entry(self, entry: Entry) -> Replies | HaltReason:
         """Apply an entry that has crashed the process, or that a repair may concern. Return replies, or why to halt."""
@@ -255,7 +260,7 @@ class EntryApplier:
         else:  # the entry is only held
             position = None
             crashes = 0
-        entry = self._machine.fragments.whole_entry(entry)  # the last fragment of a request lacks the rest
+        entry = self._fragments.whole_entry(entry)  # the last fragment of a request lacks the rest
         command = "an unidentified command"
         if position is not None:
             command = format_call(encoded_call_at(entry, position))

@@ -8,9 +8,19 @@ from typing import NamedTuple
 
 from rayraft.archive.upload.source import ArchiveStatus, LogPosition, UploadProgress
 from rayraft.errors import ArchiveFenced, ArchiveUnavailable, BadConfiguration
-from rayraft.machine.archive_state import Attachment, BranchPoint, Control, Fence, RecordProgress, encode_control
+from rayraft.machine.archive_state import (
+    ArchiveState,
+    Attachment,
+    BranchPoint,
+    Control,
+    Fence,
+    RecordProgress,
+    encode_control,
+)
 from rayraft.machine.calls import encode_node_error
-from rayraft.machine.protocol import StateMachine
+from rayraft.machine.checks.results import ResultChain
+from rayraft.machine.instance import Instance
+from rayraft.machine.sessions import SessionTable
 from rayraft.machine.sharding.routing_table import decode_table
 from rayraft.machine.sharding.shard import Shard
 from rayraft.machine.wire.requests import Status, not_leader_reply, reply
@@ -64,7 +74,10 @@ class Archiving:
     def __init__(
         self,
         raft: Raft,
-        machine: StateMachine,
+        archive: ArchiveState,
+        instance: Instance,
+        sessions: SessionTable,
+        results: ResultChain,
         store: LogStore,
         snapshots: SnapshotStore,
         compaction: Compaction,
@@ -76,7 +89,8 @@ class Archiving:
         cluster_id: str,
         submit: Callable[[bytes, ReplyCallback], None],
     ) -> None:
-        self._raft, self._machine, self._store, self._snapshots = raft, machine, store, snapshots
+        self._raft, self._store, self._snapshots = raft, store, snapshots
+        self._archive, self._instance, self._sessions, self._results = archive, instance, sessions, results
         self._compaction, self._health, self._log_time = compaction, health, log_time
         self._clock, self._wall_clock, self._cluster_id, self._submit = clock, wall_clock, cluster_id, submit
         self.attachment: Attachment | None = None  # as of the last `on_attachment_changed`
@@ -95,17 +109,17 @@ class Archiving:
 
     @property
     def is_held(self) -> bool:
-        attachment = self._machine.archive.attachment
+        attachment = self._archive.attachment
         return attachment is not None and self.launch not in ("", attachment.launch)
 
     @property
     def branch_points(self) -> tuple[BranchPoint, ...]:
-        return self._machine.archive.branch_points
+        return self._archive.branch_points
 
     # --- notifications from the replica -------------------------------------------------------------------------------
 
     def on_attachment_changed(self) -> None:
-        new = self.attachment = self._machine.archive.attachment
+        new = self.attachment = self._archive.attachment
         if new is None or new.settings.url != self._progress.url:
             self._progress = UploadProgress("", 0, 0, 0.0, (), is_released=False)
             self._caught_up_at = self._clock()  # new settings for the same archive must not hide its lag
@@ -126,7 +140,7 @@ class Archiving:
             answer(data)
 
     def status(self) -> ArchiveStatus | None:
-        state, progress = self._machine.archive, self._progress
+        state, progress = self._archive, self._progress
         if (attachment := state.attachment) is None:
             return None
         settings, leads = attachment.settings, self._raft.is_leader and not attachment.fenced
@@ -179,7 +193,7 @@ class Archiving:
 
     def _recorded_salt_index(self) -> int:
         """Return the index of the last change that no replay repeats, or of this node's snapshot if that is older."""
-        index = max(self._machine.observer.results.salted_at, self._compaction.reloaded_index)
+        index = max(self._results.salted_at, self._compaction.reloaded_index)
         return index and min(index, self._store.snapshot().index)
 
     def release(self, answer: ReplyCallback) -> None:
@@ -208,17 +222,17 @@ class Archiving:
         return bool(self._release_callbacks and self._compaction.unverified_snapshot_index)
 
     def fenced_reply(self) -> bytes:
-        return reply(Status.REFUSED, encode_node_error(ArchiveFenced(self._machine.archive.fenced)))
+        return reply(Status.REFUSED, encode_node_error(ArchiveFenced(self._archive.fenced)))
 
     def _refusal(self) -> bytes | None:
-        attachment = self._machine.archive.attachment
+        attachment = self._archive.attachment
         if attachment is None or self._is_recovered():
             message = NO_ARCHIVE_MESSAGE if attachment is None else RECOVERED_MESSAGE
             return reply(Status.REFUSED, encode_node_error(BadConfiguration(message)))
         return self.fenced_reply() if attachment.fenced else None
 
     def _is_recovered(self) -> bool:
-        attachment = self._machine.archive.attachment
+        attachment = self._archive.attachment
         return self._raft.serves and attachment is not None and attachment.cluster_id != self._cluster_id
 
     # --- `LogSource` --------------------------------------------------------------------------------------------------
@@ -237,7 +251,7 @@ class Archiving:
         return last
 
     def position(self) -> LogPosition | None:
-        raft, state, machine = self._raft, self._machine.archive, self._machine.description
+        raft, state = self._raft, self._archive
         self.is_draining = self.is_draining and self._clock() < self._drain_until
         last = self._last_archivable_index()
         if not raft.serves or not last or self.is_held or self._refusal() is not None:
@@ -254,7 +268,7 @@ class Archiving:
             term=raft.term,
             time=now,
             confirmed_time=now - (clock - raft.leading.lease_start()),
-            clock_offset=now - (log_time or self._machine.time) / 1000,
+            clock_offset=now - (log_time or self._sessions.time) / 1000,
             first_index=raft.log.first_index(),
             last_index=last,
             commit=raft.log.commit,
@@ -264,11 +278,11 @@ class Archiving:
             snapshot=snapshot,
             snapshot_bytes=self._snapshots.size(snapshot) if snapshot.index else 0,
             snapshot_has_files=self._snapshots.has_files(snapshot),
-            shard_count=_shard_count(self._machine.services.shard),
+            shard_count=_shard_count(self._instance.services.shard),
             is_halted=not log_time,
-            machine_name=machine.cls.__name__,
-            machine_version=machine.version,
-            last_token=self._machine.services.last_token,
+            machine_name=self._instance.cls.__name__,
+            machine_version=self._instance.version,
+            last_token=self._instance.services.last_token,
             is_awaited=bool(self._held_replies),
             is_final=self.is_draining and last == raft.log.last,
             wanted_snapshot_index=max(self._wanted_snapshot_index, snapshot_goal, self._recorded_salt_index()),
@@ -279,7 +293,7 @@ class Archiving:
         return log.entries(low, max_bytes, min(high, log.commit) + 1) if low >= log.first_index() else []
 
     def last_repair(self, index: int) -> int:
-        applied = [repair for repair, target in self._machine.archive.repairs if target <= index]
+        applied = [repair for repair, target in self._archive.repairs if target <= index]
         return max([self._raft.log.repairs.last_repair_up_to(index), *applied])
 
     def request_snapshot(self) -> None:
@@ -290,7 +304,7 @@ class Archiving:
         self._compaction.pinned_snapshot = snapshot if self._raft.is_leader else None
 
     def record_progress(self, progress: UploadProgress) -> None:
-        state = self._machine.archive
+        state = self._archive
         if state.attachment is None or state.attachment.settings.url != progress.url:
             return
         self._progress, self._error = progress, progress.error
@@ -317,7 +331,7 @@ class Archiving:
         self._cleanup_error = error and f"expired objects cannot be deleted: {error}"
 
     def fence(self, term: int, reason: str) -> None:
-        attachment = self._machine.archive.attachment
+        attachment = self._archive.attachment
         if self._raft.term == term and attachment is not None:
             self.is_draining = False
             self._planned_snapshots.hold_commands(0.0)  # the fence is a request too

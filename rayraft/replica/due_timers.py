@@ -1,8 +1,10 @@
 """Proposes the calls scheduled with `rayraft.after` and `rayraft.on_process_exit` when they fall due."""
 
+from rayraft.machine.api.services import Services
 from rayraft.machine.api.timers import Timers
 from rayraft.machine.disk.rows import RowFault
-from rayraft.machine.protocol import StateMachine
+from rayraft.machine.sessions import SessionTable
+from rayraft.machine.timer_calls import TimerCalls
 from rayraft.machine.wire.requests import encode_timer_request, encode_trimmed_batch
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
@@ -28,20 +30,20 @@ class ScheduledCallProposer:
     def __init__(
         self,
         raft: Raft,
-        machine: StateMachine,
+        services: Services,
+        sessions: SessionTable,
+        timer_calls: TimerCalls,
         clock: TurnClock,
         log_time: LogTime,
         liveness: Liveness,
         replay_check: ReplayCheck,
     ) -> None:
-        self._raft, self._machine, self._clock = raft, machine, clock
+        self._raft, self._sessions, self._timer_calls, self._clock = raft, sessions, timer_calls, clock
         self._log_time, self._liveness, self._replay_check = log_time, liveness, replay_check
-        self.timers, self._rows = machine.services.timers, machine.services.rows
+        self.timers, self._rows = services.timers, services.rows
         self._last_proposed_index = 0  # index of the last entry proposed here
-        self._last_exit_callback_check = (
-            0,
-            0,
-        )  # `Timers.process_generation` and `Liveness.death_count` at the last check that found nothing due
+        # `Timers.process_generation` and `Liveness.death_count` at the last check that found nothing due.
+        self._last_exit_callback_check = (0, 0)
         self.next_proposal_at = FOREVER  # when to call `propose` again
 
     @property
@@ -55,7 +57,7 @@ class ScheduledCallProposer:
         self._liveness.record_keepalive(process, awaited=process in self.timers.awaited_processes, polling=polling)
 
     def propose(self) -> None:
-        """Propose the calls that are due, or set ``next_due``. Call this only on a leader that may propose.
+        """Propose the calls that are due, or set ``next_proposal_at``. Call this only on a leader that may propose.
 
         Raises a StorageError if timers on disk cannot be read.
         """
@@ -72,7 +74,7 @@ class ScheduledCallProposer:
             self._liveness.tick(raft.term, now)
         time = self._log_time.read(now)
         self._log_time.has_work = False
-        checkpoint = self._machine.time + int(LOG_TIME_CHECKPOINT_SECONDS * 1000)
+        checkpoint = self._sessions.time + int(LOG_TIME_CHECKPOINT_SECONDS * 1000)
         numbers = self._due_exit_callbacks(timers)
         if (next_due := timers.next_due_time) is not None:
             due = min(next_due, checkpoint)
@@ -83,13 +85,10 @@ class ScheduledCallProposer:
                 return
         elif not numbers and self._log_time.last_query_time < checkpoint:
             return
-        calls = list(map(self._machine.encode_timer_call, numbers))
+        calls = list(map(self._timer_calls.encode, numbers))
         self._rows.raise_fault()  # otherwise a call that only this node cannot read would be refused on all of them
         requests = [encode_timer_request(calls)] if calls else []
-        execution = None
-        if self._machine.recorder is not None:
-            execution = self._replay_check.take_record()
-        batch = self._log_time.new_batch(now, requests, execution)
+        batch = self._log_time.new_batch(now, requests, self._replay_check.take_record())
         self._last_proposed_index = raft.propose([encode_trimmed_batch(batch)])
 
     def _due_exit_callbacks(self, timers: Timers) -> list[int]:

@@ -6,7 +6,7 @@ from typing import cast
 from rayraft.machine.calls import PICKLE_PREFIX
 from rayraft.machine.objects import UPGRADE_COMMAND
 from rayraft.machine.pickling.yielding_reader import contains_bytes
-from rayraft.machine.protocol import StateMachine
+from rayraft.machine.validation import RequestValidator
 from rayraft.machine.wire.requests import FRAGMENT_RULES, Fragment, count_calls, request_header
 from rayraft.raft.raft import Raft
 from rayraft.replica.keepalive import Keepalive
@@ -31,8 +31,8 @@ class Fragmenter:
     5. Fragments shrink when they are slow to commit, and a request that would not fit in their window is split too.
     """
 
-    def __init__(self, raft: Raft, machine: StateMachine, log_time: LogTime, keepalive: Keepalive) -> None:
-        self._raft, self._machine, self._log_time, self._keepalive = raft, machine, log_time, keepalive
+    def __init__(self, raft: Raft, validator: RequestValidator, log_time: LogTime, keepalive: Keepalive) -> None:
+        self._raft, self._validator, self._log_time, self._keepalive = raft, validator, log_time, keepalive
         self.max_whole_bytes, self.fragment_bytes = MAX_WHOLE_BYTES, FRAGMENT_BYTES  # upper limits
         self.max_fragments = MAX_QUEUED_BYTES // MIN_PIECE_BYTES  # of one request; a larger one gets larger fragments
         self.window = PieceWindow()
@@ -84,14 +84,14 @@ class Fragmenter:
 
     def next_requests(self) -> list[bytes] | Fragment:
         """Return the `CommandBatch.requests` of an entry that the caller must propose now."""
-        machine, index = self._machine, self._raft.log.last + 1
+        validator, index = self._validator, self._raft.log.last + 1
         if not self._offset or self._term != self._raft.term:
             self._offset, self._term = 0, self._raft.term
             self.queue[0] = self._keepalive.run(self._validate, self.queue[0])
             if not self._is_large(self.queue[0]) or self._log_time.shared_rules() < FRAGMENT_RULES:
                 self._recent_entries.append((index, len(self.queue[0])))
                 return [self.queue.popleft()]
-            self._is_upgrade, machine.upgrade_proposed = machine.upgrade_proposed, False
+            self._is_upgrade, validator.upgrade_proposed = validator.upgrade_proposed, False
         request, start = self.queue[0], self._offset
         self._offset += max(min(self.fragment_bytes, self.window.piece_bytes), -(-len(request) // self.max_fragments))
         data = cast(bytes, memoryview(request)[start : self._offset])  # encoded like bytes
@@ -99,11 +99,11 @@ class Fragmenter:
         self.window.on_sent(index, len(data), self._raft.now)
         if self._offset < len(request):
             return Fragment(start, len(request), data)
-        self._offset, machine.upgrade_proposed = 0, self._is_upgrade
+        self._offset, validator.upgrade_proposed = 0, self._is_upgrade
         return Fragment(start, len(request), data, count_calls(self.queue.popleft()))
 
     def _validate(self, request: bytes) -> bytes:
-        return self._machine.reject_unloadable_calls(request) if contains_bytes(request, PICKLE_PREFIX) else request
+        return self._validator.reject_unloadable_calls(request) if contains_bytes(request, PICKLE_PREFIX) else request
 
     def clear(self) -> None:
         """Abandon all requests, whose callers have been told to retry."""

@@ -8,8 +8,13 @@ to the *built-in* classes that come with rayraft.
 import os
 from collections.abc import Callable
 
+from rayraft.formats.reload_triggers import triggers_to_log
+from rayraft.machine.archive_state import ArchiveState
+from rayraft.machine.instance import Instance
 from rayraft.machine.outcomes import ExecutionRecord
-from rayraft.machine.protocol import StateMachine
+from rayraft.machine.protocol import QueryTarget
+from rayraft.machine.sessions import SessionTable
+from rayraft.machine.validation import RequestValidator
 from rayraft.machine.wire.requests import LATEST_RULES, RECOVERY_RULES, RESHARD_RULES, CommandBatch, Fragment
 from rayraft.raft.raft import Raft
 from rayraft.raft.types import EntryKind
@@ -33,13 +38,17 @@ class LogTime:
     5. A query sees this node's estimate, which is never earlier than the last applied entry.
 
     A node keeps the time as a *base*: a log time, and the reading of its own clock at that moment. A follower takes the
-    base from each heartbeat, and a leader chooses it once per term. ``machine.time`` is the last applied entry's time.
+    base from each heartbeat, and a leader chooses it once per term. The sessions have the last applied time.
     """
 
     def __init__(
         self,
         raft: Raft,
-        machine: StateMachine,
+        sessions: SessionTable,
+        queries: QueryTarget,
+        instance: Instance,
+        archive: ArchiveState,
+        validator: RequestValidator,
         health: StateHealth,
         clock: Callable[[], float],
         time_of_day: Callable[[], float],
@@ -47,7 +56,11 @@ class LogTime:
     ) -> None:
         """``clock`` is the node's monotonic clock, and ``time_of_day`` its wall clock. Both are in seconds."""
         self._raft = raft
-        self._machine = machine
+        self._sessions = sessions
+        self._queries = queries
+        self._instance = instance
+        self._archive = archive
+        self._validator = validator
         self._health = health
         self._clock = clock
         # The bootstrap time (see `cluster_creation_time`), stored next to the time in each entry.
@@ -61,7 +74,7 @@ class LogTime:
         # Asks a leader to run `ScheduledCallProposer.propose` even without timers. That starts the term's log time, and
         # now and then logs the time that queries have seen, so that a restart of all nodes does not set it far back.
         self.has_work = False
-        machine.queries.query_clock = self._read_for_query
+        self._queries.query_clock = self._read_for_query
 
     def start(self) -> None:
         """Announce the latest rules, and let time run even on a leader that has no follower to send heartbeats to."""
@@ -74,7 +87,7 @@ class LogTime:
         estimate = _UNKNOWN
         if self._base_log_time != _UNKNOWN:
             estimate = self._base_log_time + elapsed_ms
-        time = max(estimate, self._machine.time)
+        time = max(estimate, self._sessions.time)
         if time == _UNKNOWN:  # a new group, whose log time will start at the wall-clock time
             time = int(self._wall_clock() * 1000)
         self.last_query_time = time
@@ -100,27 +113,26 @@ class LogTime:
 
         It holds every input that commands may use besides their arguments, so that all nodes use the same ones.
         """
-        machine = self._machine
-        has_user_class = machine.queries.has_user_class
+        has_user_class = self._queries.has_user_class
         time = self.read(now)
 
         # Built-in classes behave the same under all rules, which are logged only to inform the next leader. So once
         # the log has the latest rules, an occasional check is enough for them.
-        rules = machine.sessions.rules
+        rules = self._sessions.rules
         if has_user_class or rules != self._raft.rules or now >= self._recheck_rules_at:
             rules = self.shared_rules()
             self._recheck_rules_at = now + self._raft.config.heartbeat_interval
 
         # The other inputs are logged only where they are used. The wall-clock time is backdated to ``now``.
-        may_run_user_code = has_user_class or machine.upgrade_proposed  # the new class may have a migration
+        may_run_user_code = has_user_class or self._validator.upgrade_proposed  # the new class may have a migration
         wall_time = 0
-        if may_run_user_code or machine.archive.attachment is not None:
+        if may_run_user_code or self._archive.attachment is not None:
             wall_seconds = self._wall_clock()
             seconds_since_now = self._clock() - now
             wall_time = int((wall_seconds - seconds_since_now) * 1000)
         reload_triggers = None
-        if machine.services.shard.is_resharding and rules < RESHARD_RULES:
-            reload_triggers = machine.reload_triggers()
+        if self._instance.services.shard.is_resharding and rules < RESHARD_RULES:
+            reload_triggers = triggers_to_log(self._instance.cls)
         seed = b""
         if may_run_user_code:
             seed = os.urandom(SEED_BYTES)
@@ -130,7 +142,7 @@ class LogTime:
             requests=requests,
             founded=self.bootstrap_time,
             opened=True,  # the leader has unpickled every call before logging it
-            limits_iteration=not machine.is_in_memory,  # loops over a DiskDict have a step limit
+            limits_iteration=not self._instance.is_in_memory,  # loops over a DiskDict have a step limit
             wall_time=wall_time,
             rules=rules,
             execution=execution,
@@ -142,7 +154,7 @@ class LogTime:
     def shared_rules(self) -> int:
         """Return the newest rules that every member supports. One that has not answered supports those in the log."""
         rules = self._raft.rules
-        logged_rules = self._machine.sessions.rules
+        logged_rules = self._sessions.rules
         for node, progress in self._raft.progress.items():
             if node == self._raft.id:
                 continue
@@ -163,7 +175,7 @@ class LogTime:
         if self._base_log_time != _UNKNOWN and self._has_latest_leader_time():
             continued = self._base_log_time + int((now - self._base_local_time) * 1000)
         self._term = self._raft.term
-        logged_time = self._machine.time
+        logged_time = self._sessions.time
         if continued != _UNKNOWN and continued >= logged_time:
             return  # keep the base, to avoid rounding again
         if logged_time == _UNKNOWN:  # a new group

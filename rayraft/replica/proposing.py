@@ -10,7 +10,8 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from rayraft.machine.calls import KEY_PROBE, KEYED_CALL_METHOD, PICKLE_PREFIX
-from rayraft.machine.protocol import StateMachine
+from rayraft.machine.sessions import SessionTable
+from rayraft.machine.validation import RequestValidator
 from rayraft.machine.wire.requests import Fragment, Status, encode_trimmed_batch, not_leader_reply, reply
 from rayraft.raft.raft import Raft
 from rayraft.raft.types import NodeId
@@ -39,7 +40,8 @@ class Proposer:
 
     _config: ReplicaConfig
     _raft: Raft
-    _machine: StateMachine
+    _sessions: SessionTable
+    _validator: RequestValidator
     _clock: Callable[[], float]
     _health: StateHealth
     _apply_pause: ApplyPause
@@ -60,7 +62,7 @@ class Proposer:
     def check(self) -> None:
         self.collector.check()
         self._turn_order.check()
-        assert not self._machine.upgrade_proposed, "2: the index of a class upgrade was not recorded"
+        assert not self._validator.upgrade_proposed, "2: the index of a class upgrade was not recorded"
 
     @property
     def may_propose(self) -> bool:
@@ -117,7 +119,7 @@ class Proposer:
         fragmenter = self._fragmenter
         # Idempotency keys need rules (a version of the commands' semantics) that all members support. While the log
         # has none and some member has not reported its own, such a call is told to retry rather than refused.
-        must_defer_keys = not self._machine.sessions.rules and self._log_time.are_rules_unknown()
+        must_defer_keys = not self._sessions.rules and self._log_time.are_rules_unknown()
         for taken_count, (request, answer) in enumerate(requests, 1):
             lacks_room = fragmenter.queue and not fragmenter.has_room_for(request)
             if lacks_room or (must_defer_keys and _has_idempotency_key(request)):
@@ -131,9 +133,9 @@ class Proposer:
                     if is_taken:
                         continue
                 if PICKLE_PREFIX in next_request:  # this check also sets ``upgrade_proposed`` for a class upgrade
-                    next_request = self._machine.reject_unloadable_calls(next_request)
+                    next_request = self._validator.reject_unloadable_calls(next_request)
                 admitted.append(next_request)
-            if self._machine.upgrade_proposed:  # the rest must wait for the new class (invariant 2)
+            if self._validator.upgrade_proposed:  # the rest must wait for the new class (invariant 2)
                 self.queued_requests = requests[taken_count:]
                 break
         if not admitted:
@@ -144,8 +146,8 @@ class Proposer:
         leading.propose(self.batch_requests(admitted))
         self.last_batch_index = self._raft.log.last
         self._latencies.in_flight_proposals.append((self.last_batch_index, self._clock(), len(admitted)))
-        if self._machine.upgrade_proposed:  # from here on, its index holds the later requests (invariant 2)
-            self._machine.upgrade_proposed = False
+        if self._validator.upgrade_proposed:  # from here on, its index holds the later requests (invariant 2)
+            self._validator.upgrade_proposed = False
             self._last_class_upgrade_index = self._raft.log.last
 
     def propose_fragments(self) -> None:
@@ -157,8 +159,8 @@ class Proposer:
             completes_request = isinstance(requests, list) or requests.is_last  # a list holds a whole request
             if completes_request:
                 self._latencies.in_flight_proposals.append((index, self._clock(), 1))
-                if self._machine.upgrade_proposed:  # from here on, its index holds the later requests (invariant 2)
-                    self._machine.upgrade_proposed = False
+                if self._validator.upgrade_proposed:  # from here on, its index holds the later requests (invariant 2)
+                    self._validator.upgrade_proposed = False
                     self._last_class_upgrade_index = index
 
     def log_rules(self, voters: Collection[NodeId], rules: int) -> bool:
@@ -166,7 +168,7 @@ class Proposer:
 
         Every later leader then knows them, even if a voter never answers it. Call this until it returns True.
         """
-        if self._machine.sessions.rules >= rules:
+        if self._sessions.rules >= rules:
             return True
         for node, progress in self._raft.progress.items():
             if node in voters and progress.rules is None:
@@ -178,9 +180,7 @@ class Proposer:
     def batch_requests(self, requests: list[bytes] | Fragment) -> list[bytes]:
         """Pack the requests into as few entries as the size limit allows, and return the data of each entry."""
         now = self._clock()
-        execution = None  # the outcomes of earlier entries, against which a replay is checked
-        if self._machine.recorder is not None:
-            execution = self._replay_check.take_record()
+        execution = self._replay_check.take_record()  # the outcomes of earlier entries, for the check of a replay
         batch = self._log_time.new_batch(now, requests, execution)
         max_bytes = self._config.max_entry_bytes
         if not isinstance(requests, list) or len(requests) <= 1 or sum(map(len, requests)) <= max_bytes:

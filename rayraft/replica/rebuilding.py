@@ -1,6 +1,6 @@
 """Going back to an earlier state of this node, by loading its snapshot and replaying its log."""
 
-from rayraft.machine.protocol import StateMachine
+from rayraft.machine.checks.results import ResultChain
 from rayraft.raft.raft import Raft
 from rayraft.raft.types import NO_NODE
 from rayraft.replica.applying import EntryApplier
@@ -20,7 +20,7 @@ class StateRebuilder:
     def __init__(
         self,
         raft: Raft,
-        machine: StateMachine,
+        chain: ResultChain,
         store: LogStore,
         applier: EntryApplier,
         compaction: Compaction,
@@ -28,13 +28,12 @@ class StateRebuilder:
         disk: DiskState | None,
     ) -> None:
         self._raft = raft
-        self._machine = machine
         self._store = store
         self._applier = applier
         self._compaction = compaction
         self._keepalive = keepalive
         self._disk = disk
-        self._chain = machine.observer.results
+        self._chain = chain
 
     def rebuild(self, last_index: int, *, needs_snapshot: bool = True) -> None:
         """Replace the state with that after the entry at ``last_index``, which is the last one that was applied."""

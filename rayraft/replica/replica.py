@@ -18,7 +18,7 @@ from typing import Any, Protocol
 
 from rayraft.machine.checks.determinism import Evidence
 from rayraft.machine.disk.rows import MAX_BUFFER_BYTES
-from rayraft.machine.protocol import StateMachine
+from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.sharding.moves.partitions import count_keys
 from rayraft.machine.wire.archived_calls import ENVELOPE_PREFIX, ArchivedCall
 from rayraft.machine.wire.chunks import is_chunk_request
@@ -110,8 +110,8 @@ class Replica:
     5. No caller waits for a reply from a ``halted`` node.
 
     The write path is `submit`, `turn`, `_process_pending_work`, `Proposer.propose_requests`, `_process_ready` and
-    `_apply`. Everything else is delegated to components. Each is given the components it needs, never this object, and
-    their only callbacks into it are `halt` and `submit`.
+    `_apply`. Everything else is delegated to components. Each is given only the components and the parts of the
+    state that it needs, never this object. Their only callbacks into it are `halt` and `submit`.
     """
 
     def __init__(
@@ -120,7 +120,7 @@ class Replica:
         store: LogStore,
         snapshots: SnapshotStore,
         snapshotter: Snapshotter,
-        machine: StateMachine,
+        machine: ReplicatedMachine,
         transport: Transport,
         *,
         rng: random.Random,
@@ -150,6 +150,8 @@ class Replica:
         pause = ApplyPause(raft)
         admission = Admission(machine.sessions)
         send = transport.send
+        instance = machine.instance
+        observer = machine.observer
 
         self.config = config
         self.raft = raft
@@ -169,11 +171,13 @@ class Replica:
         # Applying entries, and checking the resulting state.
         state_reader = digester or InlineReader()
         crash_marker = deaths or CrashMarker()
-        self._replay_check = ReplayCheck(config.replay_check, raft, machine, crash_marker)
+        self._replay_check = ReplayCheck(config.replay_check, raft, machine.inputs, observer, instance, crash_marker)
         self.divergence_check = DivergenceCheck(
             config,
             raft,
-            machine,
+            machine.digests,
+            observer.results,
+            machine.queries,
             store,
             snapshots,
             state_reader,
@@ -186,10 +190,14 @@ class Replica:
             on_divergence,
         )
         self._keepalive = Keepalive(raft, clock, send, has_thread=fork_queries)
+        machine.commands.on_result = self._keepalive.watch_result
         machine.show_output(lambda term: raft.is_leader and term == raft.term)
         self.applier = EntryApplier(
             raft.log,
             machine,
+            machine.commands,
+            machine.fragments,
+            machine.inputs,
             crash_marker,
             health,
             self.divergence_check,
@@ -204,6 +212,9 @@ class Replica:
             config,
             raft,
             machine,
+            instance,
+            observer,
+            machine.archive,
             store,
             snapshots,
             snapshotter,
@@ -223,20 +234,36 @@ class Replica:
             raft, self.snapshot_sender, self.compaction, store, snapshots, health, counters, send
         )
         self._recovery = HaltedNodeRecovery(raft, health, self.applier, self.compaction, send)
-        rebuilder = StateRebuilder(raft, machine, store, self.applier, self.compaction, self._keepalive, disk)
+        rebuilder = StateRebuilder(raft, observer.results, store, self.applier, self.compaction, self._keepalive, disk)
         self._rebuilder = rebuilder
         self._query_check = machine.queries.query_check
-        self.reverter = StrayReverter(machine, store, rebuilder, self._keepalive, clock, forks=fork_queries)
+        self.reverter = StrayReverter(
+            machine.services.refusals, store, rebuilder, self._keepalive, clock, forks=fork_queries
+        )
         self.applier.revert = self.reverter.revert
 
         # What a leader logs besides ordinary commands.
         self._admin_handler = AdminRequestHandler(raft, self.applier, health)
-        self.log_time = LogTime(raft, machine, health, clock, wall_clock, cluster_creation_time(cluster_id))
+        self.log_time = LogTime(
+            raft,
+            machine.sessions,
+            machine.queries,
+            instance,
+            machine.archive,
+            machine.validator,
+            health,
+            clock,
+            wall_clock,
+            cluster_creation_time(cluster_id),
+        )
         raft.log_time = self.log_time
-        self.fragmenter = Fragmenter(raft, machine, self.log_time, self._keepalive)
+        self.fragmenter = Fragmenter(raft, machine.validator, self.log_time, self._keepalive)
         self.archiving = Archiving(
             raft,
-            machine,
+            machine.archive,
+            instance,
+            machine.sessions,
+            observer.results,
             store,
             snapshots,
             self.compaction,
@@ -250,21 +277,37 @@ class Replica:
         )
         self.liveness = Liveness(config.silence)
         self._scheduled_call_proposer = ScheduledCallProposer(
-            raft, machine, turn_clock, self.log_time, self.liveness, self._replay_check
+            raft,
+            machine.services,
+            machine.sessions,
+            machine.timer_calls,
+            turn_clock,
+            self.log_time,
+            self.liveness,
+            self._replay_check,
         )
 
         # Clients' queries, commands and watches.
         self._query_stalls = QueryStalls(raft, turn_clock, send)
         self.query_runner = QueryRunner(
-            raft, machine, turn_clock, health, pause, self._query_stalls, self.log_time.shared_rules, forks=fork_queries
+            raft,
+            machine.queries,
+            instance,
+            turn_clock,
+            health,
+            pause,
+            self._query_stalls,
+            self.log_time.shared_rules,
+            forks=fork_queries,
         )
         self._read_handler = ReadHandler(raft, self.query_runner, health, pause, counters, clock)
-        self.waiters = WaiterHandler(raft, machine.queries.guarded_calls, turn_clock, pause)
-        self._turn_order = TurnOrder(self.waiters, machine.queries.guarded_calls, admission)
+        self.waiters = WaiterHandler(raft, machine.guarded_calls, turn_clock, pause)
+        self._turn_order = TurnOrder(self.waiters, machine.guarded_calls, admission)
         self.proposer = Proposer(
             config,
             raft,
-            machine,
+            machine.sessions,
+            machine.validator,
             clock,
             health,
             pause,
@@ -284,7 +327,7 @@ class Replica:
         self.command_collector.sibling = self.read_collector
         self.read_collector.sibling = self.command_collector
         self._watch_handler = WatchHandler(
-            raft, machine, turn_clock, self.query_runner, self._scheduled_call_proposer, self.liveness, cluster_id
+            raft, instance, turn_clock, self.query_runner, self._scheduled_call_proposer, self.liveness, cluster_id
         )
 
         # Syncing the log, and noticing when this node is slow.
@@ -303,7 +346,8 @@ class Replica:
             self._watchdog,
             timeout,
             raft,
-            machine,
+            machine.fragments,
+            instance,
             turn_clock,
             self._background_sync,
             self.fragmenter,
@@ -329,7 +373,7 @@ class Replica:
         }
         self.compaction.load(store.snapshot())
         self._crash_marker = crash_marker
-        self._results = machine.observer.results
+        self._results = observer.results
         self._queries = machine.queries
         self.agreement: ResultAgreement | None = None
 
@@ -341,7 +385,8 @@ class Replica:
         self.agreement = ResultAgreement(
             self.config,
             self.raft,
-            self.machine,
+            self.machine.observer,
+            self.machine.digests,
             self._health,
             self._replay_check,
             self._crash_marker,
@@ -423,7 +468,7 @@ class Replica:
             snapshot_error=self.compaction.last_snapshot_error,
             diverged=halt is not None and stuck is None and not halt.is_for_results,
             divergence=self._health.divergence,
-            digest_tag=self.machine.digest_tag,
+            digest_tag=self.machine.digests.tag,
             checked=self.divergence_check.verified_index,
             answering=raft.responsive_peers,
             stuck=stuck,

@@ -5,8 +5,7 @@ from contextlib import suppress
 
 import msgspec
 
-from rayraft.machine.protocol import StateMachine
-from rayraft.machine.sharding.isolation.refusals import Refusal, StrayCommand
+from rayraft.machine.sharding.isolation.refusals import Refusal, Refusals, StrayCommand
 from rayraft.replica.keepalive import Keepalive
 from rayraft.replica.memory.dry_run import dry_run
 from rayraft.replica.memory.forked import ChildFailed
@@ -27,7 +26,7 @@ class StrayReverter:
 
     def __init__(
         self,
-        machine: StateMachine,
+        refusals: Refusals,
         store: LogStore,
         rebuilder: StateRebuilder,
         keepalive: Keepalive,
@@ -35,7 +34,7 @@ class StrayReverter:
         *,
         forks: bool,
     ) -> None:
-        self._refusals = machine.services.refusals
+        self._refusals = refusals
         self._store = store
         self._rebuilder = rebuilder
         self._keepalive = keepalive

@@ -93,7 +93,7 @@ class Blueprint:
         second = self.build()
         for entry in entries:
             second.apply(entry)
-        return second.local_digests()
+        return second.digests.for_this_process()
 
     def _is_reproduced(
         self, entries: list[Entry], digests: tuple[bytes, bytes], context: Callable[[], AbstractContextManager[object]]

@@ -18,7 +18,6 @@ from rayraft.machine.coordination.workflows import Workflows
 from rayraft.machine.object_thread import ObjectThread
 from rayraft.machine.paused_runs import workflows_of
 from rayraft.machine.pickling.recursion import RECURSION_LIMIT
-from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.wire.archived_calls import ArchivedCall, envelop
 from rayraft.machine.wire.requests import CommandBatch, Status, encode_batch, reply
 from rayraft.machine.wire.spans import LeaderSteps
@@ -131,7 +130,7 @@ class LocalNode:
             cluster_id=self._cluster_id,
         )
         replica.log_time.start()
-        digest = replica.machine.local_digests()[1] if replica.recorded_snapshot.index else b""
+        digest = replica.machine.digests.for_this_process()[1] if replica.recorded_snapshot.index else b""
         self._run_loop_iteration()
         replica.raft.campaign()
         self._run_loop_iteration()
@@ -159,14 +158,14 @@ class LocalNode:
                 self._on_failure(self.shutdown_error)
 
     def _serve(self, work: Callable[[Replica], object]) -> None:
-        APPLY_CONTEXT.time = self._replica.machine.time  # a query may be answered immediately
+        APPLY_CONTEXT.time = self._replica.machine.sessions.time  # a query may be answered immediately
         self._blueprint.guard_against_ray_work()
         self._now()  # for the replica's clock
         work(self._replica)
         self._run_loop_iteration()
 
     def _run_loop_iteration(self) -> None:
-        APPLY_CONTEXT.time = self._replica.machine.time
+        APPLY_CONTEXT.time = self._replica.machine.sessions.time
         self._replica.turn(self._now())
 
     def _log_time(self) -> int:
@@ -182,7 +181,7 @@ class LocalNode:
     @property
     def instance(self) -> Any:
         """The replicated object itself."""
-        return cast(ReplicatedMachine, self._replica.machine).machine._object
+        return self._replica.machine.machine._object
 
     def workflows(self) -> Workflows | None:
         """Return a coordinator's runs, or None if it has none or this is another kind of object."""
@@ -207,7 +206,7 @@ class LocalNode:
 
     def _verify_replay(self) -> None:
         self._archive_entries()
-        self._blueprint.verify_replay(self._archived_log_entries, self._replica.machine.local_digests())
+        self._blueprint.verify_replay(self._archived_log_entries, self._replica.machine.digests.for_this_process())
 
     def _archive_entries(self) -> None:
         self._archived_log_entries += self._log.entries(
@@ -227,7 +226,7 @@ class LocalNode:
             old.compaction.compact_if_due()
         if old.compaction.last_snapshot_error:
             raise BadConfiguration(old.compaction.last_snapshot_error)
-        _, before = old.machine.local_digests()  # loading may change an image
+        _, before = old.machine.digests.for_this_process()  # loading may change an image
         old.reject_all(reply(Status.BUSY))
         try:
             if verify:

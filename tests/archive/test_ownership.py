@@ -75,7 +75,9 @@ def test_archive_settings_update_from_an_older_client_preserves_the_launch_id() 
     state, settings = ArchiveState(), ArchiveSettings("/archive", 1.0, 1 << 20, 1.0)
     state.apply(Attach(Attachment(settings, "id", 1, launch="launch")))
     state.apply(Attach(Attachment(replace(settings, interval=2.0), "id", 1)))
-    assert ArchiveState.load(state.dump()).attachment.launch == "launch"
+    loaded = ArchiveState()
+    loaded.load(state.dump())
+    assert loaded.attachment.launch == "launch"
 
 
 @pytest.mark.parametrize(

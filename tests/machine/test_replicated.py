@@ -158,7 +158,7 @@ def test_state_machine_clock_never_goes_back_when_log_timestamps_are_out_of_orde
     log = Log(replicated())
     for time in (5, 3, 9, 1):
         log.commit(time=time)
-    assert log.machine.time == 9
+    assert log.machine.sessions.time == 9
 
 
 # --- recursion --------------------------------------------------------------------------------------------------------
@@ -276,7 +276,7 @@ def check_a_snapshot_carries_the_sessions(log: Log, session: int) -> None:
     other = replicated()
     other.restore(io.BytesIO(saved(log.machine)))
     assert other.digest() == digest
-    assert other.time == log.machine.time
+    assert other.sessions.time == log.machine.sessions.time
     log.machine = other
     assert value(log.send(session, 3, "note", "note 3")) == 3, "a retry is applied again"
     assert notes(log) == before

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from rayraft.errors import StorageError
-from rayraft.machine.replicated import ReplicatedMachine
+from rayraft.machine.hashing.state_digests import StateDigests
 from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeState
 from tests.disks.support import Order, node_on, numbers_of
@@ -28,7 +28,7 @@ def node(tmp_path: Path) -> Iterator[NodeService]:
 
 def at_once(node: NodeService) -> tuple[int, bytes]:
     found: tuple[int, bytes] = node.lifecycle.running_loop().run(
-        lambda r: (r.raft.log.applied, r.machine.reported_digest())
+        lambda r: (r.raft.log.applied, r.machine.digests.for_operators())
     )
     return found
 
@@ -36,17 +36,17 @@ def at_once(node: NodeService) -> tuple[int, bytes]:
 def test_node_keeps_serving_while_its_digest_is_computed(
     node: NodeService, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    expected, really = at_once(node), ReplicatedMachine.reported_digest
+    expected, really = at_once(node), StateDigests.for_operators
     begun, may_end = tmp_path / "begun", tmp_path / "may end"
     for path in (begun, may_end):
         os.mkfifo(path)
 
-    def slow(machine: ReplicatedMachine) -> bytes:
+    def slow(digests: StateDigests) -> bytes:
         begun.write_bytes(b"!")
         may_end.read_bytes()
-        return really(machine)
+        return really(digests)
 
-    monkeypatch.setattr(ReplicatedMachine, "reported_digest", slow)
+    monkeypatch.setattr(StateDigests, "for_operators", slow)
     with ThreadPoolExecutor(1) as caller:
         digest = caller.submit(node.digest)
         assert begun.read_bytes() == b"!"
@@ -59,20 +59,20 @@ def test_node_keeps_serving_while_its_digest_is_computed(
 
 
 def test_failed_digest_raises_storage_error(node: NodeService, monkeypatch: pytest.MonkeyPatch) -> None:
-    def fail(machine: ReplicatedMachine) -> bytes:
+    def fail(digests: StateDigests) -> bytes:
         raise ValueError("no order among these keys")
 
-    monkeypatch.setattr(ReplicatedMachine, "reported_digest", fail)
+    monkeypatch.setattr(StateDigests, "for_operators", fail)
     with pytest.raises(StorageError, match="no order among these keys"):
         node.digest()
 
 
 def test_hung_digest_times_out_with_storage_error(node: NodeService, monkeypatch: pytest.MonkeyPatch) -> None:
-    def hang(machine: ReplicatedMachine) -> bytes:
+    def hang(digests: StateDigests) -> bytes:
         signal.pause()
         return b"never"
 
-    monkeypatch.setattr(ReplicatedMachine, "reported_digest", hang)
+    monkeypatch.setattr(StateDigests, "for_operators", hang)
     monkeypatch.setattr("rayraft.ray.process.service.DIGEST_TIMEOUT_SECONDS", 0.0)
     monkeypatch.setattr("rayraft.replica.memory.state_reader.MAX_LOCK_WAIT_SECONDS", 0.0)
     with pytest.raises(StorageError, match="hung for"):

@@ -60,7 +60,7 @@ def make() -> Sample:
         group.until(answers.__len__)
     machine.save(snapshot := io.BytesIO())
     entries = leader.raft.log.entries(1, 1 << 20, leader.raft.log.last + 1)
-    moved_keys = machine.services.idempotency_keys.export(range(HASH_SLOT_COUNT), machine.time)
+    moved_keys = machine.services.idempotency_keys.export(range(HASH_SLOT_COUNT), machine.sessions.time)
     return Sample(entries, snapshot.getvalue(), moved_keys, machine.digest(), machine.services.owner.tickets)
 
 

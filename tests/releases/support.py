@@ -20,7 +20,7 @@ from rayraft.raft.repairs import decode_repair
 from rayraft.raft.types import Configuration, EntryKind, NodeId, SnapshotMeta
 from rayraft.ray.startup.initial_class import founding_machine, make_initial_machine
 from rayraft.replica import Replica
-from rayraft.replica.faults.call_by_call import apply_call_by_call
+from rayraft.replica.faults.call_by_call import CallByCallMachine
 from rayraft.storage.backup import open_backup, verify_backup
 from rayraft.storage.guards.identity import Identity, create_identity, read_identity, seal
 from rayraft.storage.log.rocks_store import RocksLogStore
@@ -198,7 +198,10 @@ def replayed(disk: Disk, founding: Founding) -> list[str]:
     found = []
     for entry in (each for each in entries if each.kind is EntryKind.COMMAND):
         skipped = [repair.skipped for repair in repairs if repair.index == entry.index and repair.skipped is not None]
-        replies = apply_call_by_call(machine, entry, skipped, lambda *_: None) if skipped else machine.apply(entry)
+        target = None
+        if skipped:
+            target = CallByCallMachine(machine.machine, machine.fragments.whole_entry(entry), skipped, lambda *_: None)
+        replies = machine.apply(entry, target)
         for (session, _), answer in replies:
             assert answer[0] == Status.OK
             results = decode_results(answer[1:]) if session and answer[1:] else []  # or it begins or ends a session

@@ -24,4 +24,4 @@ def test_a_logged_digest_still_verifies(path: Path) -> None:
         machine.apply(entry)
     assert len(machine.services.owner._data) == 350
     logged = verdict.reports.get(1) or (UNTAGGED, verdict.digests[1])
-    assert (machine.comparison_tag, machine.tagged_digest()[:-1]) == logged
+    assert (machine.digests.comparison_tag, machine.digests.for_comparison()[:-1]) == logged

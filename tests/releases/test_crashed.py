@@ -52,7 +52,7 @@ def test_snapshot_and_log_give_the_same_answers_and_digest(name: str, groups: di
         found = {groups[name]!r}
         answers = group.answers(found["answers"])
         assert answers == [answer for *_, answer in found["answers"]], answers
-        assert leader.machine.object_digest().hex() == found["digest"]
+        assert leader.machine.digests.of_object().hex() == found["digest"]
         """
     in_fresh_process(data_dir, checks)
 

@@ -144,7 +144,7 @@ def test_disk_state_from_an_older_release_opens_intact_and_accepts_writes(
         founding = plant(tmp_path / "backup", data_dir)
     with opened(data_dir, founding) as crawl:
         assert shown(crawl.ask("everything")) == expected["everything"]
-        assert crawl[1].machine.object_digest().hex() == expected["digest"]
+        assert crawl[1].machine.digests.of_object().hex() == expected["digest"]
         crawl.run("visit", "today")
         assert "'today'" in crawl.ask("everything")[0]
 
@@ -157,7 +157,7 @@ def test_store_with_ttls_from_an_older_release_loads_unchanged_and_can_be_upgrad
     expected, current = unpack(sample, tmp_path), pack_class(rayraft.DiskKeyValue)
     with opened(tmp_path / "data", (rayraft.DiskKeyValue, (), {})) as store:
         assert store.ask("count") == expected["count"]
-        assert store[1].machine.object_digest().hex() == expected["digest"]
+        assert store[1].machine.digests.of_object().hex() == expected["digest"]
         assert store.run(UPGRADE_COMMAND, 0, current) == 1
         store.run("put", "key 1", "brief", ttl=0)
         store.until(lambda: not store.ask("contains", "key 1"))

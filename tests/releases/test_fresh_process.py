@@ -44,7 +44,7 @@ def test_stored_group_has_the_same_answers_and_digests(sample: Sample, tmp_path:
         group.catch_up()
         answers = group.answers(sample.found["answers"])
         assert answers == [answer for *_, answer in sample.found["answers"]], answers
-        digests = {{str(node): each.machine.object_digest().hex() for node, each in group.replicas.items()}}
+        digests = {{str(node): each.machine.digests.of_object().hex() for node, each in group.replicas.items()}}
         assert digests == sample.found["digests"], digests
         group.close()
         """)
@@ -63,7 +63,7 @@ def test_state_on_disk_has_the_same_answers_and_digest(tmp_path: Path) -> None:
         expected = unpack(HERE / "571d4df" / "crawl.txz", place)
         with opened(place / "data", (Crawl, (), {{}})) as crawl:
             assert shown(crawl.ask("everything")) == expected["everything"]
-            assert crawl[1].machine.object_digest().hex() == expected["digest"]
+            assert crawl[1].machine.digests.of_object().hex() == expected["digest"]
         """)
 
 
@@ -78,7 +78,7 @@ def test_store_on_disk_has_the_same_keys_and_digest(tmp_path: Path) -> None:
         expected = unpack(HERE / "571d4df" / "expiring.txz", place)
         with opened(place / "data", (rayraft.DiskKeyValue, (), {{}})) as store:
             assert store.ask("count") == expected["count"]
-            assert store[1].machine.object_digest().hex() == expected["digest"]
+            assert store[1].machine.digests.of_object().hex() == expected["digest"]
         """)
 
 

@@ -24,4 +24,4 @@ def test_a_logged_digest_with_an_image_still_verifies(path: Path) -> None:
         machine.apply(entry)
     _, logged = verdict.reports[1]
     assert len(logged) == 2 * DIGEST_SIZE
-    assert machine.tagged_digest()[:-1] == logged
+    assert machine.digests.for_comparison()[:-1] == logged

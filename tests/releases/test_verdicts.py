@@ -17,7 +17,7 @@ from tests.releases.verdicts import FILE, DelayQueue
 def test_a_false_guard_has_its_recorded_outcome(path: Path) -> None:
     machine = replicated(DelayQueue)
     machine.record_outcomes(lambda: InstalledPackages({}))
-    recorder, replayed, recorded = machine.recorder, {}, {}
+    recorder, replayed, recorded = machine.inputs.recorder, {}, {}
     for entry in msgspec.msgpack.decode(lzma.decompress(path.read_bytes()), type=list[Entry]):
         machine.apply(entry)
         if recorder.outcome() != NO_ERRORS:

@@ -88,7 +88,7 @@ def test_leader_with_a_wall_clock_off_by_a_day_expires_no_session(wrong_by: floa
     leader = group.elect()
     caller = Caller(group, leader)
     caller.run(leader, "put", "a", 1)
-    begin, begun = leader.machine.time, group.now
+    begin, begun = leader.machine.sessions.time, group.now
 
     for node in group.time_of_day:
         if node != leader.raft.id:
@@ -98,7 +98,7 @@ def test_leader_with_a_wall_clock_off_by_a_day_expires_no_session(wrong_by: floa
     assert caller.run(successor, "increment", "a") == 2
     group.rest(20.0)
     assert caller.run(successor, "increment", "a") == 3
-    assert successor.machine.time - begin == pytest.approx((group.now - begun) * 1000, abs=200)
+    assert successor.machine.sessions.time - begin == pytest.approx((group.now - begun) * 1000, abs=200)
 
 
 def test_log_time_never_moves_backwards() -> None:

@@ -2,12 +2,17 @@
 
 import ast
 import graphlib
+import io
 import re
 from pathlib import Path
+from typing import get_protocol_members
 
 import pytest
 
 import rayraft.replica
+from rayraft.machine.pickling.recursion import save_to_bytes
+from rayraft.machine.protocol import StateMachine
+from rayraft.machine.wire.requests import Fragment
 from rayraft.replica import Replica
 from tests.replica.support import Group
 
@@ -64,11 +69,27 @@ def test_no_component_holds_a_reference_to_the_replica() -> None:
             assert not any(isinstance(value, Replica) for value in getattr(part, "__dict__", {}).values()), part
 
 
-def test_replica_uses_the_state_machine_only_through_its_protocol() -> None:
-    for file in PACKAGE.rglob("*.py"):
+def test_components_get_parts_of_the_state_machine_and_never_the_whole() -> None:
+    for file in PARTS:
         source = file.read_text()
         assert not re.search(r"\b(Replicated|Object)Machine\b", source), file
         assert file.stem in ("checkpointer", "disk_state") or not re.search(r"machine\.rows\b|\.in_use", source), file
+
+
+def test_state_machine_only_applies_queries_saves_and_restores() -> None:
+    assert get_protocol_members(StateMachine) == {"apply", "queries", "save", "restore"}
+
+
+def test_restore_keeps_the_parts_that_components_hold() -> None:
+    machine = Group()[1].machine
+    names = ("archive", "digests", "fragments", "inputs", "instance", "observer", "services", "sessions", "validator")
+    parts = {name: getattr(machine, name) for name in names}
+    empty = save_to_bytes(machine.save)
+    machine.fragments.add(1, Fragment(0, 2, b"a"))
+    machine.archive.log_bytes = 1
+    machine.restore(io.BytesIO(empty))
+    assert all(getattr(machine, name) is part for name, part in parts.items())
+    assert (machine.fragments.received, machine.archive.log_bytes) == (0, 0)
 
 
 def test_replica_and_ray_code_never_access_the_inner_state_machine() -> None:

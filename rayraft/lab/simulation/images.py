@@ -6,16 +6,14 @@ from typing import Any, NamedTuple
 
 from rayraft.lab.simulation.machines import initial_machine
 from rayraft.lab.simulation.plan import Plan
+from rayraft.machine.protocol import Replies
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.wire.requests import RequestKey
 from rayraft.raft.types import NO_NODE, Configuration, Entry, EntryKind, HardState, SnapshotMeta
 from rayraft.storage.guards.identity import new_cluster_id
 from rayraft.storage.guards.lineage_store import LineageRecord
 from rayraft.storage.memory import MemoryLogStore, MemorySnapshotStore
 
 WALL_CLOCK_START = 1_000.0  # initial wall clock, in seconds; large enough that no jump goes back past the epoch
-
-type Replies = list[tuple[RequestKey, bytes]]
 
 
 class State(NamedTuple):

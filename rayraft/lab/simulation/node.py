@@ -21,7 +21,7 @@ from rayraft.lab.simulation.effects import (
     Crash,
     SideEffectTracker,
 )
-from rayraft.lab.simulation.images import WALL_CLOCK_START, DiskImage, Replies
+from rayraft.lab.simulation.images import WALL_CLOCK_START, DiskImage
 from rayraft.lab.simulation.machines import MAX_RETAINED_WATCH_EVENTS, Hazards, comparable_state, initial_machine
 from rayraft.lab.simulation.network import Clock
 from rayraft.lab.simulation.packages import Installation
@@ -29,6 +29,7 @@ from rayraft.lab.simulation.plan import Fault, Feature, random_stream
 from rayraft.lab.simulation.wrong_disks import Batch, GuardedDisk
 from rayraft.machine.checks.packages import InstalledPackages
 from rayraft.machine.coordination.coordinator import Coordinator
+from rayraft.machine.protocol import CommandTarget, Replies
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.wire.archived_calls import ENVELOPE_PREFIX
 from rayraft.machine.wire.requests import ARCHIVE_SESSION, LATEST_RULES, Status, reply, request_header
@@ -81,13 +82,13 @@ class CheckedMachine(ReplicatedMachine):
             self.record_outcomes(lambda: packages)
             machine.has_user_class = had_user_class
 
-    def apply(self, entry: Entry) -> Replies:
+    def apply(self, entry: Entry, target: CommandTarget | None = None) -> Replies:
         node = self._node
         node.effects.fault_point(APPLY_ENTRY)
         node.world.invariants.before_apply(node.id, entry)
-        replies = super().apply(entry)
+        replies = super().apply(entry, target)
         node.world.invariants.after_apply(node.id, entry, replies)
-        if self.recorder is not None and self.recorder.commands:
+        if self.inputs.recorder is not None and self.inputs.recorder.commands:
             node.installation.after_commands(entry)
         if self.fragments.received:
             node.world.trace.coverage.on_use(Feature.FRAGMENTS)
@@ -95,7 +96,7 @@ class CheckedMachine(ReplicatedMachine):
         return replies
 
     def save(self, stream: BinaryIO) -> None:
-        if self.recorder is not None and self._node.replica is not None and not self._node.witness:
+        if self.inputs.recorder is not None and self._node.replica is not None and not self._node.witness:
             self._node.installation.before_snapshot(self._node.replica)
         super().save(stream)
         self._node.world.invariants.after_snapshot_save(self._node.id, self)
@@ -518,7 +519,7 @@ class Node:
         if world.invariants.after_turn(raft, completed=completed):
             text = "node {} becomes leader in term {}; last index {}, commit index {}"
             world.trace.log(text, self.id, raft.term, log.last_index(), world.invariants.highest_commit_index)
-        if replica.machine.recorder is not None:
+        if replica.machine.inputs.recorder is not None:
             self.installation.after_turn(replica, completed=completed)
         if replica.command_collector.shared_until > raft.now:
             world.trace.coverage.on_use(Feature.GROUP_COMMIT)

@@ -61,7 +61,10 @@ class Reassembly:
     def release_unused(self, term: int) -> None:
         """Free the buffer, unless the leader of ``term`` is still filling it."""
         if term != self._term or not self.received:
-            self._buffer, self.received = _NO_BUFFER, 0
+            self.clear()
+
+    def clear(self) -> None:
+        self._buffer, self.received = _NO_BUFFER, 0
 
     def whole_entry(self, entry: Entry) -> Entry:
         """Return the next command entry to apply, with the request that it completes in place of its fragment."""

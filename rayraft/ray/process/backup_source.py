@@ -79,7 +79,7 @@ class BackupSource:
         if replica.halted is not None or term is None:
             raise StorageError(f"node {self._spec.node_id} is being rebuilt, so its state cannot be backed up")
         meta = SnapshotMeta(index, term)
-        self._class_name = qualified_class_name(replica.machine.description.cls)  # an upgrade may have changed it
+        self._class_name = qualified_class_name(replica.machine.instance.cls)  # an upgrade may have changed it
         # A shard number in the name tells every version that the file is only a part of the object.
         is_first_of_several = known_shard_count(replica.machine.services.shard) > 1
         self._group = shard_name(object_name_of(self._spec.group), 0) if is_first_of_several else self._spec.group

@@ -181,7 +181,7 @@ class RaftLoop:
             has_snapshot = store.snapshot().index > 0
             # A node that joined later has no initial voters. While its log is empty, it may yet start from a snapshot.
             if not has_snapshot and (identity.voters or store.last_index()):
-                machine.construct()  # this log does not start from a stored state
+                machine.instance.construct()  # this log does not start from a stored state
             self.scrub = Scrubber(store)
             self.snapshots = FileSnapshotStore(directory / "snapshots")
             self.database = StateDatabase(directory / STATE_DIRECTORY)

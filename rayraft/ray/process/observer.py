@@ -122,7 +122,7 @@ class Observer:
 
 def _read_status(replica: Replica) -> tuple[ReplicaStatus, int]:
     """Return the node's status and its class version."""
-    return replica.status(), replica.machine.description.version
+    return replica.status(), replica.machine.instance.version
 
 
 def vitals_of(status: ReplicaStatus, *, well: bool) -> Vitals:

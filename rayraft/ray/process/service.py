@@ -438,7 +438,7 @@ class NodeService:
         def start(replica: Replica) -> int:
             index = replica.raft.log.applied
             if replica.raft.stores_data:
-                reader.start(replica.machine.reported_digest, replica.apply_pause.at(index))
+                reader.start(replica.machine.digests.for_operators, replica.apply_pause.at(index))
             return index
 
         index, digest = self.lifecycle.running_loop().run(start), None

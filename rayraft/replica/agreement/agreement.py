@@ -12,7 +12,8 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 
-from rayraft.machine.protocol import StateMachine
+from rayraft.machine.checks.observer import CommandObserver
+from rayraft.machine.hashing.state_digests import StateDigests
 from rayraft.machine.wire.chunks import is_chunk_request
 from rayraft.machine.wire.requests import Consistency, Status, consistency_of, not_leader_reply, reply
 from rayraft.raft.leader import LeaderRole
@@ -58,7 +59,8 @@ class ResultAgreement:
         self,
         config: ReplicaConfig,
         raft: Raft,
-        machine: StateMachine,
+        observer: CommandObserver,
+        digests: StateDigests,
         health: StateHealth,
         replay_check: ReplayCheck,
         marker: CrashMarker,
@@ -71,17 +73,18 @@ class ResultAgreement:
         """Start from the snapshot that the machine has loaded. ``salt`` is a random number."""
         self._config = config
         self._raft = raft
-        self._machine = machine
+        self._observer = observer
+        self._digests = digests
         self._health = health
         self._replay_check = replay_check
         self._compaction = compaction
         self._exchange = exchange
         self._halt = halt
         self._send_messages = send
-        self._chain = machine.observer.results
+        self._chain = self._observer.results
         self._chain.salt = salt
-        machine.observer.sampling_tag = self._sampling_tag
-        machine.observer.is_leading = lambda term: raft.is_leader and term == raft.term
+        self._observer.sampling_tag = self._sampling_tag
+        self._observer.is_leading = lambda term: raft.is_leader and term == raft.term
         self._acceptor = Acceptor(raft.log, self._chain, health, marker)
         self._restart_count = self._chain.restart_count
         self.held: deque[tuple[int, float, ReplyCallback, bytes]] = deque()  # with the index it needs, and since when
@@ -98,7 +101,7 @@ class ResultAgreement:
         configuration = self._raft.configuration
         has_peers = len(configuration.members()) - len(configuration.witnesses) > 1
         if term == self._raft.term and has_peers and self._config.digest_entries:
-            return self._machine.digest_tag
+            return self._digests.tag
         return None
 
     # --- replies ------------------------------------------------------------------------------------------------------
@@ -152,7 +155,14 @@ class ResultAgreement:
 
     def _new_follower(self) -> ResultFollower:
         return ResultFollower(
-            self._raft, self._machine, self._acceptor, self._health, self._compaction, self._exchange, self._send
+            self._raft,
+            self._observer,
+            self._digests,
+            self._acceptor,
+            self._health,
+            self._compaction,
+            self._exchange,
+            self._send,
         )
 
     def _change_role(self) -> None:
@@ -171,7 +181,7 @@ class ResultAgreement:
             self._follower = self._new_follower()
             return
         self._takeover = Takeover(
-            raft, raft.leading, self._machine, self._acceptor, health, self._replay_check, self._halt, self._send
+            raft, raft.leading, self._chain, self._acceptor, health, self._replay_check, self._halt, self._send
         )
 
     def _on_restored(self) -> None:
@@ -255,7 +265,7 @@ class ResultAgreement:
             return False
         self._takeover = None
         self._leader = ResultLeader(
-            raft, leading, self._machine, self._acceptor, self._health, self._compaction, self._send
+            raft, leading, self._observer, self._digests, self._acceptor, self._health, self._compaction, self._send
         )
         if finding is Finding.TOLERATED:  # so that the next start does not meet the same difference
             self._leader.impose()

@@ -1,7 +1,7 @@
 """A follower's part in the agreement on results, for one term."""
 
-from rayraft.machine.checks.observer import differing_commands
-from rayraft.machine.protocol import StateMachine
+from rayraft.machine.checks.observer import CommandObserver, differing_commands
+from rayraft.machine.hashing.state_digests import StateDigests
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
 from rayraft.raft.types import NO_NODE
@@ -27,7 +27,8 @@ class ResultFollower:
     def __init__(
         self,
         raft: Raft,
-        machine: StateMachine,
+        observer: CommandObserver,
+        digests: StateDigests,
         acceptor: Acceptor,
         health: StateHealth,
         compaction: Compaction,
@@ -35,8 +36,9 @@ class ResultFollower:
         send: Send,
     ) -> None:
         self._raft = raft
-        self._machine = machine
-        self._chain = machine.observer.results
+        self._observer = observer
+        self._digests = digests
+        self._chain = self._observer.results
         self._acceptor = acceptor
         self._health = health
         self._compaction = compaction
@@ -125,7 +127,7 @@ class ResultFollower:
             return False
         if self._objection is not None and self._objection.is_from_sample:
             return True
-        culprits = differing_commands(self._machine.observer.samples, proposal.samples) if proposal.samples else []
+        culprits = differing_commands(self._observer.samples, proposal.samples) if proposal.samples else []
         if culprits or not has_results:
             self._object(proposal, culprits)
         elif self._objection is None:
@@ -142,7 +144,7 @@ class ResultFollower:
             commands = self._objection.commands
         else:
             commands = self._chain.commands_between(self._health.matched_results, index)
-        self._objection = Objection(self._chain.at(index), commands, bool(culprits), self._machine.digest_tag)
+        self._objection = Objection(self._chain.at(index), commands, bool(culprits), self._digests.tag)
 
     def _fetch_snapshot(self, proposal: Proposal) -> None:
         health = self._health

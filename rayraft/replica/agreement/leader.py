@@ -3,8 +3,9 @@
 from collections import defaultdict
 from dataclasses import dataclass
 
+from rayraft.machine.checks.observer import CommandObserver
 from rayraft.machine.checks.results import Checksum
-from rayraft.machine.protocol import StateMachine
+from rayraft.machine.hashing.state_digests import StateDigests
 from rayraft.raft.leader import LeaderRole
 from rayraft.raft.progress import FollowerProgress
 from rayraft.raft.quorum import VoteResult, committed_index, vote_result
@@ -42,7 +43,8 @@ class ResultLeader:
         self,
         raft: Raft,
         leading: LeaderRole,
-        machine: StateMachine,
+        observer: CommandObserver,
+        digests: StateDigests,
         acceptor: Acceptor,
         health: StateHealth,
         compaction: Compaction,
@@ -50,9 +52,9 @@ class ResultLeader:
     ) -> None:
         self._raft = raft
         self._leading = leading
-        self._machine = machine
-        self._observer = machine.observer
-        self._chain = machine.observer.results
+        self._observer = observer
+        self._digests = digests
+        self._chain = self._observer.results
         self._acceptor = acceptor
         self._health = health
         self._compaction = compaction
@@ -200,7 +202,7 @@ class ResultLeader:
 
         self._must_impose = True
         # Other packages can hash an equal result differently, which says nothing about the command.
-        comparable = [each for each in objections.values() if each.digest_tag == self._machine.digest_tag]
+        comparable = [each for each in objections.values() if each.digest_tag == self._digests.tag]
         if comparable:
             most_precise = min(comparable, key=lambda each: (not each.is_from_sample, len(each.commands)))
             for command in most_precise.commands:

@@ -3,8 +3,7 @@
 import enum
 from collections.abc import Callable
 
-from rayraft.machine.checks.results import Checksum
-from rayraft.machine.protocol import StateMachine
+from rayraft.machine.checks.results import Checksum, ResultChain
 from rayraft.raft.leader import LeaderRole
 from rayraft.raft.quorum import VoteResult, vote_result
 from rayraft.raft.raft import Raft
@@ -34,7 +33,7 @@ class Takeover:
         self,
         raft: Raft,
         leading: LeaderRole,
-        machine: StateMachine,
+        chain: ResultChain,
         acceptor: Acceptor,
         health: StateHealth,
         replay_check: ReplayCheck,
@@ -43,7 +42,7 @@ class Takeover:
     ) -> None:
         self._raft = raft
         self._leading = leading
-        self._chain = machine.observer.results
+        self._chain = chain
         self._acceptor = acceptor
         self._health = health
         self._replay_check = replay_check

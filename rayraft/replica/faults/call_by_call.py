@@ -10,10 +10,9 @@ from rayraft.errors import CommandFailed
 from rayraft.machine.calls import Raised, decode_msgpack_call, decode_results, encode_call, encode_results
 from rayraft.machine.checks.determinism import describe_command
 from rayraft.machine.objects import UPGRADE_COMMAND
-from rayraft.machine.protocol import StateMachine
+from rayraft.machine.protocol import CommandRunner
 from rayraft.machine.timer_calls import FIRE_TIMER_COMMAND
 from rayraft.machine.wire.requests import (
-    RequestKey,
     decode_batch,
     pack_calls,
     request_commands,
@@ -29,13 +28,17 @@ class CallByCallMachine:
     """A `CommandTarget` that applies an entry's calls one at a time, so a crashing call can be found or skipped.
 
     ``begin`` receives the position of each call before it is made. The calls at ``skipped`` are not made, and their
-    callers get a CommandFailed that explains why.
+    callers get a CommandFailed that explains why. ``entry`` comes from `Reassembly.whole_entry`.
     """
 
     def __init__(
-        self, machine: StateMachine, entry: Entry, skipped: Collection[CallPosition], begin: Callable[[int, int], None]
+        self,
+        commands: CommandRunner,
+        entry: Entry,
+        skipped: Collection[CallPosition],
+        begin: Callable[[int, int], None],
     ) -> None:
-        self._machine = machine
+        self._commands = commands
         self._packets = [request_packet(request) for request in decode_batch(entry.data).whole_requests]
         # A lower bound for the next request, since some requests never reach the object.
         self._next_request_position = 0
@@ -46,37 +49,27 @@ class CallByCallMachine:
     def apply(self, packet: bytes) -> bytes:
         request = self._packets.index(bytes(packet), self._next_request_position)
         self._next_request_position = request + 1
-        self._machine.queries.decode_packet_calls(packet)  # raises if `apply` would
+        self._commands.decode_packet_calls(packet)  # raises if `apply` would
         results: list[Any] = []
         self.tracebacks = {}
         for number, call in enumerate(unpack_calls(packet)):
             if (request, number) in self._skipped_positions:
                 results.append(Raised.of(_skipped_call_error(call)))
-                _cancel_skipped_scheduled_call(self._machine, call)
+                _cancel_skipped_scheduled_call(self._commands, call)
                 continue
             self._before_call(request, number)
-            encoded, tracebacks = self._machine.run_commands(pack_calls([call]))
-            decoded = decode_results(encoded)
+            decoded = decode_results(self._commands.apply(pack_calls([call])))
             if not decoded:  # a streamed query was declined, which ends the packet
                 break
             results += decoded
-            if tracebacks:
+            if tracebacks := self._commands.tracebacks:
                 self.tracebacks[number] = tracebacks[0]
         return encode_results(results)
 
 
-def apply_call_by_call(
-    machine: StateMachine, entry: Entry, skipped: Collection[CallPosition], begin: Callable[[int, int], None]
-) -> list[tuple[RequestKey, bytes]]:
-    """Apply ``entry`` as ``machine.apply`` would, but through `CallByCallMachine`."""
-    return machine.apply_through(
-        CallByCallMachine(machine, machine.fragments.whole_entry(entry), skipped, begin), entry
-    )
-
-
-def upgrade_class(machine: StateMachine, packed: bytes) -> None:
+def upgrade_class(commands: CommandRunner, packed: bytes) -> None:
     """Replace the object's class with the one in ``packed``, as an upgrade entry would."""
-    machine.run_commands(pack_calls([encode_call(UPGRADE_COMMAND, (machine.description.version, packed), {})]))
+    commands.apply(pack_calls([encode_call(UPGRADE_COMMAND, (commands.version, packed), {})]))
 
 
 def encoded_call_at(entry: Entry, position: CallPosition) -> bytes:
@@ -105,11 +98,11 @@ class _PlainValueUnpickler(pickle.Unpickler):
         raise pickle.UnpicklingError(f"{module}.{name} is not a plain value")
 
 
-def _cancel_skipped_scheduled_call(machine: StateMachine, call: bytes) -> None:
+def _cancel_skipped_scheduled_call(commands: CommandRunner, call: bytes) -> None:
     """Cancel a skipped `rayraft.after` call, which every leader would otherwise propose again."""
     item = decode_msgpack_call(call)
     if type(item) is list and item[0] == FIRE_TIMER_COMMAND:
-        machine.services.timers.pop(item[1])
+        commands.services.timers.pop(item[1])
 
 
 def _skipped_call_error(call: bytes) -> CommandFailed:

@@ -16,9 +16,11 @@ from dataclasses import dataclass, field, replace
 import msgspec
 
 from rayraft.machine.checks.determinism import Evidence
+from rayraft.machine.checks.results import ResultChain
 from rayraft.machine.hashing.graph import DIGEST_SIZE
+from rayraft.machine.hashing.state_digests import StateDigests
 from rayraft.machine.hashing.tags import ENUMS_TAG, HAS_ENUMS, HAS_IMAGES, UNTAGGED
-from rayraft.machine.protocol import StateMachine
+from rayraft.machine.protocol import QueryTarget
 from rayraft.raft.quorum import UNBOUNDED_INDEX, majority
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
@@ -89,7 +91,9 @@ class DivergenceCheck:
         self,
         config: ReplicaConfig,
         raft: Raft,
-        machine: StateMachine,
+        digests: StateDigests,
+        results: ResultChain,
+        queries: QueryTarget,
         store: LogStore,
         snapshots: SnapshotStore,
         digester: StateReader | InlineReader,
@@ -107,7 +111,9 @@ class DivergenceCheck:
         after it, to search them for the cause of a mismatch.
         """
         self._raft = raft
-        self._machine = machine
+        self._digests = digests
+        self._results = results
+        self._queries = queries
         self._store = store
         self._snapshots = snapshots
         self._health = health
@@ -221,7 +227,7 @@ class DivergenceCheck:
             self._lift_apply_limit()
             return
         is_replayed = index < self._replay_check.stored_index
-        self._comparison.holds_replay = is_replayed and self._machine.queries.has_user_class
+        self._comparison.holds_replay = is_replayed and self._queries.has_user_class
         self._delay_digest(self._digest_start_position() * DIGEST_STAGGER_SECONDS)
         self._start_digest_if_due()
 
@@ -246,7 +252,7 @@ class DivergenceCheck:
         spare_voters = min(count - majority(count) for count in voter_counts)
         group_size = max(1, spare_voters)
         # A leader of a user's class cannot reply while all followers wait, so the first ones start when it does.
-        first_position = 0 if self._machine.observer.results.latest.entry else 1
+        first_position = 0 if self._results.latest.entry else 1
         return first_position + followers.index(raft.id) // group_size
 
     def _delay_digest(self, seconds: float) -> None:
@@ -263,19 +269,19 @@ class DivergenceCheck:
         start_at = self._comparison.digest_start_at
         if start_at is None:  # no digest is waiting to start
             return
-        if (self._raft.now < start_at and not self._raft.is_leader) or self._machine.queries.query_check.is_dirty:
+        if (self._raft.now < start_at and not self._raft.is_leader) or self._queries.query_check.is_dirty:
             return
         self._lift_apply_limit()  # a child has its own copy of the state, and a thread sets a new limit
         self._digested_index = self.latest_digest_index
-        self._machine.queries.query_check.on_digest()
+        self._queries.query_check.on_digest()
         pauses_before = self._apply_pause.pause_count
-        tag = self._machine.comparison_tag
-        results = self._machine.observer.results.latest
+        tag = self._digests.comparison_tag
+        results = self._results.latest
         if results.entry:  # between nodes with different results, `rayraft.replica.agreement` decides
             tag += f"/{results.exact:x}"
         if tag:
             self._comparison.tags[self._raft.id] = tag
-        self.digester.start(self._machine.tagged_digest, self._apply_pause.at(self._digested_index))
+        self.digester.start(self._digests.for_comparison, self._apply_pause.at(self._digested_index))
         self._paused_for_last_digest = self._apply_pause.pause_count > pauses_before
 
     def _release_replay_if_judged(self) -> None:
@@ -328,7 +334,7 @@ class DivergenceCheck:
             own_digest = comparison.digests.get(node)
 
         # Keep only the digests that are comparable with this node's. ``omits_nodes`` says whether any were dropped.
-        own_tag = comparison.tags.get(node, self._machine.comparison_tag)
+        own_tag = comparison.tags.get(node, self._digests.comparison_tag)
         verdict, omits_nodes = comparable_part(verdict, own_tag, own_digest)  # invariant 5
         majority_digest = verdict.majority_digest()
         distinct_digests = set(verdict.digests.values())
@@ -347,7 +353,7 @@ class DivergenceCheck:
         elif suspects:
             self._record_suspects(verdict.index, suspects, by_majority=majority_digest is not None)
             if majority_digest is None and own_digest is not None and self._blame_unchecked_queries():
-                self._machine.queries.query_check.is_dirty = True  # no majority has a state to send, but the log does
+                self._queries.query_check.is_dirty = True  # no majority has a state to send, but the log does
         elif majority_digest is not None and was_healthy:
             self._record_agreement(verdict)
 
@@ -355,12 +361,12 @@ class DivergenceCheck:
             # The omitted nodes may make a majority impossible, so it is enough that no comparable node disagrees.
             is_undisputed = omits_nodes and distinct_digests <= {own_digest}
             if own_digest == majority_digest or is_undisputed:
-                self._machine.queries.query_check.on_states_agree()
+                self._queries.query_check.on_states_agree()
                 self.verified_index = max(self.verified_index, verdict.index)
 
     def _blame_unchecked_queries(self) -> bool:
         """Make commands of the queries that may have changed this node's state. Return whether there are any."""
-        names = self._machine.queries.query_check.on_state_differs()
+        names = self._queries.query_check.on_state_differs()
         if names and self._health.divergence is not None:
             cause = f"a query may have changed the object, so these now run as commands: {', '.join(names)}"
             self._health.divergence = replace(self._health.divergence, culprit=cause, by_query=True)

@@ -14,6 +14,9 @@ from collections.abc import Iterator
 from typing import get_args
 
 from rayraft.machine.ambient.time_zone import local_zone
+from rayraft.machine.checks.observer import CommandObserver
+from rayraft.machine.checks.replay_inputs import ReplayInputs
+from rayraft.machine.instance import Instance
 from rayraft.machine.outcomes import (
     NO_ERRORS,
     TIMER_POSITION,
@@ -22,7 +25,6 @@ from rayraft.machine.outcomes import (
     OutcomeRecorder,
     first_error_position,
 )
-from rayraft.machine.protocol import StateMachine
 from rayraft.machine.wire.requests import (
     ARCHIVE_SESSION,
     CommandBatch,
@@ -62,15 +64,24 @@ class ReplayCheck:
        was tolerated. `PlannedSnapshots` takes it, and `Archiving` has it uploaded.
     """
 
-    def __init__(self, level: ReplayCheckLevel, raft: Raft, machine: StateMachine, marker: CrashMarker) -> None:
-        self._level, self._raft, self._machine, self._marker = level, raft, machine, marker
+    def __init__(
+        self,
+        level: ReplayCheckLevel,
+        raft: Raft,
+        inputs: ReplayInputs,
+        observer: CommandObserver,
+        instance: Instance,
+        marker: CrashMarker,
+    ) -> None:
+        self._level, self._raft, self._marker = level, raft, marker
+        self._inputs, self._observer, self._instance = inputs, observer, instance
         self.stored_index = raft.log.last_index()  # earlier processes have logged everything up to here
         self._first_contact: tuple[int, int] | None = None  # the term and commit index of the first leader
         self._live_from = UNBOUNDED_INDEX
         self._executed = self._confirmed = self.last_command_index = 0
         self._unconfirmed: dict[int, tuple[int, str]] = {}  # the outcome, and the first error
         self._reported = (0, 0)  # the term and the last index of the latest record that this node proposed
-        self._reported_inputs: object = None  # the `StateMachine.inputs` that it has logged in that term
+        self._reported_inputs: object = None  # the `ReplayInputs.current` that it has logged in that term
         self._has_warned = False
         self.report_due_at = FOREVER
         self.snapshot_goal = 0
@@ -86,7 +97,7 @@ class ReplayCheck:
     def on_restored(self, index: int) -> None:
         """Continue from the snapshot at ``index`` that the machine has loaded."""
         self._command_versions = None
-        term, self._leader_versions = self._machine.leader_versions or (0, None)
+        term, self._leader_versions = self._inputs.leader_versions or (0, None)
         self._restored = index, term
         if self._has_other_versions_than_log():
             self.report_due_at = self._raft.now
@@ -106,31 +117,33 @@ class ReplayCheck:
     @property
     def may_snapshot(self) -> bool:
         raft_log = self._raft.log
-        return self._machine.recorder is None or raft_log.applied >= min(self.stored_index, raft_log.commit)
+        return self._inputs.recorder is None or raft_log.applied >= min(self.stored_index, raft_log.commit)
 
     def check(self) -> None:
         assert all(self._confirmed < index <= self._executed for index in self._unconfirmed), "3: an outcome is stale"
 
     # --- recording ----------------------------------------------------------------------------------------------------
 
-    def take_record(self) -> ExecutionRecord:
+    def take_record(self) -> ExecutionRecord | None:
         """Return the outcomes that the log lacks, for a batch that this leader is about to propose."""
+        if self._inputs.recorder is None:  # a built-in class
+            return None
         term, reported = self._reported
         versions = None
         time_zone = ""
-        environment = self._machine.inputs
+        environment = self._inputs.current
         if term != self._raft.term and environment is not None:  # a term's first record lists the packages
             self.on_leader_contact(self._raft.term, self._raft.log.commit)
             reported = 0
             self._reported_inputs = None
-            time_zone = self._machine.services.time_zone or local_zone()
+            time_zone = self._instance.services.time_zone or local_zone()
         if environment is not self._reported_inputs and environment is not None:  # so does the first after an upgrade
             self._reported_inputs = environment
             versions = dict(environment.versions)
         after = max(reported, self._confirmed)
         self._reported = (self._raft.term, self._executed)
         outcomes = {index: outcome for index, (outcome, _) in self._unconfirmed.items() if index > after}
-        agreed = self._machine.observer.results.to_log
+        agreed = self._observer.results.to_log
         return ExecutionRecord(after, self._executed, outcomes, versions, agreed if agreed.entry else None, time_zone)
 
     def take_due_report(self) -> bool:
@@ -143,7 +156,7 @@ class ReplayCheck:
         return has_new_versions or self.last_command_index > self._confirmed
 
     def _has_other_versions_than_log(self) -> bool:
-        environment = self._machine.inputs
+        environment = self._inputs.current
         return environment is not None and self._leader_versions not in (None, environment.versions)
 
     def _on_leader_versions(self, versions: dict[str, str]) -> None:
@@ -186,7 +199,7 @@ class ReplayCheck:
 
     def _note_if_live(self, entry: Entry) -> None:
         """End the replay if ``entry`` is the first live one, and record the packages that run it."""
-        contact, stored, environment = self._first_contact, self._marker.record, self._machine.inputs
+        contact, stored, environment = self._first_contact, self._marker.record, self._inputs.current
         if contact is not None and entry.term >= contact[0] and entry.index > contact[1]:
             self._live_from = entry.index
             if environment is not None and stored.environment != environment.id:
@@ -205,7 +218,7 @@ class ReplayCheck:
             if after < index <= record.last and own != recorded:
                 if self._marker.outcome_at(index) == own:
                     self._marker.forget_outcomes()  # they would refuse a correct replay
-                if index < self._live_from or self._machine.changed_packages(term):
+                if index < self._live_from or self._inputs.changed_packages(term):
                     refusal = refusal or self._refuse_outcome(index, term, recorded)
         self._unconfirmed = {index: own for index, own in self._unconfirmed.items() if index > self._confirmed}
         return refusal
@@ -217,11 +230,11 @@ class ReplayCheck:
 
     def _compare_packages(self, entry: Entry) -> str | None:
         """Return a refusal if ``entry`` first ran with other packages (invariant 1) and the check is strict."""
-        stored, environment = self._marker.record, self._machine.inputs
+        stored, environment = self._marker.record, self._inputs.current
         is_unchanged = environment is None or stored.environment == environment.id
         if is_unchanged and stored.environment_since <= entry.index <= self.stored_index:
             return None
-        if not (changed := self._machine.changed_packages(entry.term)):
+        if not (changed := self._inputs.changed_packages(entry.term)):
             return None
         if self._has_warned and self._level != "strict":  # a later message would be dropped, so none is built
             self.snapshot_goal = entry.index
@@ -240,7 +253,7 @@ class ReplayCheck:
 
     def _has_mixed_versions(self, entry: Entry) -> bool:
         """Return whether the versions that first ran ``entry`` would be refused at another command of the replay."""
-        needed, used = self._leader_versions or {}, self._machine.used_packages()
+        needed, used = self._leader_versions or {}, self._inputs.used_packages()
         others = [self._command_versions or needed, *self._versions_of_later_terms(entry)]
         return any(other.get(package) != needed.get(package) for other in others for package in used)
 
@@ -265,7 +278,7 @@ class ReplayCheck:
         """Explain how an entry's outcome differs from the ``recorded`` one. Return None if that is tolerated."""
         if self._raft.log.repairs.last_repair_up_to(index) > index:  # an operator has changed the history on purpose
             return None
-        observer = self._machine.observer
+        observer = self._observer
         _, (accepted_index, *_) = self._marker.accepted_results()
         is_unheard = index > max(accepted_index, observer.results.logged.entry)
         if is_unheard and observer.has_unrepeatable_calls:  # the crash came before the snapshot that replies waited for
@@ -279,18 +292,18 @@ class ReplayCheck:
             problem = f"{command} succeeded when it first ran, but now raises {error}"
         elif then < now:
             problem = f"{command} raised an exception when it first ran, but now succeeds"
-            if self._machine.queries.guarded_calls.has_guards:
+            if self._instance.guards:
                 problem += ", or its guard (when=) was false and is now true"
         else:
             problem = f"{command} and the commands after it in that entry now raise other exceptions"
-        changed = self._machine.changed_packages(term) or "none"
+        changed = self._inputs.changed_packages(term) or "none"
         return self._judge_difference(f"{problem}. Changed packages: {changed}", "off")
 
     # --- the verdict --------------------------------------------------------------------------------------------------
 
     def results_refusal(self, after: int, last: int) -> str | None:
         """Judge results that first differ between these entries, and that no running node has. See `_judge`."""
-        chain = self._machine.observer.results
+        chain = self._observer.results
         if self._raft.log.repairs.last_repair_up_to(last) > chain.history[0].entry:  # an operator changed the history
             return None
         problem = f"{self._commands_between(after, last)} returns other results than callers were given"
@@ -333,8 +346,8 @@ class ReplayCheck:
             log.warning("node %d continues although %s", self._raft.id, problem)
 
     def _commands_between(self, after: int, last: int) -> str:
-        commands = self._machine.observer.results.commands_between(after, last)
-        return " or ".join(f"{self._machine.description.cls.__name__}.{name}" for name in commands) or "a command"
+        commands = self._observer.results.commands_between(after, last)
+        return " or ".join(f"{self._instance.cls.__name__}.{name}" for name in commands) or "a command"
 
     def _command_at(self, index: int, position: int) -> str:
         command = "a timer's call" if position == TIMER_POSITION else "a command"

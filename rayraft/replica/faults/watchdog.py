@@ -3,7 +3,8 @@
 from collections import deque
 from dataclasses import dataclass
 
-from rayraft.machine.protocol import StateMachine
+from rayraft.machine.instance import Instance
+from rayraft.machine.wire.fragments import Reassembly
 from rayraft.raft.raft import Raft
 from rayraft.replica.clock import TurnClock
 from rayraft.replica.disk_state import DiskState
@@ -71,7 +72,8 @@ class StallMonitor:
     _watchdog: SlowLeaderWatchdog
     _election_timeout: float
     _raft: Raft
-    _machine: StateMachine
+    _fragments: Reassembly
+    _instance: Instance
     _turn_clock: TurnClock
     _background_sync: BackgroundSync | None
     _fragmenter: Fragmenter
@@ -107,14 +109,14 @@ class StallMonitor:
             leading.quorum_checked_at = now + min(took, self._election_timeout)
             self._slow_turn_index = applied
         fragmenter, (turn_start, sync_wait) = self._fragmenter, self._sync_wait
-        if not (fragmenter.queue or self._keepalive.has_run or self._machine.fragments.received):
+        if not (fragmenter.queue or self._keepalive.has_run or self._fragments.received):
             self._record_stall(now, took)
         elif turn_start == self._turn_clock.turn_start:
             self._record_stall(now, sync_wait)
         self._sync_wait, fragmenter.holds_next_request = (0.0, 0.0), False
         if self._background_sync is not None and took > self._watchdog.slow_turn_seconds:
             self._background_sync.restart_timer()
-        if self._snapshot_sender.transfers_by_follower and not self._machine.is_in_memory:
+        if self._snapshot_sender.transfers_by_follower and not self._instance.is_in_memory:
             return  # the next leader has other files and would start over, so a long transfer might never finish
         if not (was_leader and self._watchdog.is_unfit_to_lead(now)):
             return

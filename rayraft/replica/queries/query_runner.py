@@ -19,8 +19,9 @@ import msgspec
 from rayraft.errors import BadCall, QueryAborted
 from rayraft.machine.calls import Raised, decode_call_view, decode_msgpack_call, encode_node_error, encode_results
 from rayraft.machine.checks.query_check import QueryWrites
+from rayraft.machine.instance import Instance
 from rayraft.machine.pickling.random_generators import reseed_global_generators
-from rayraft.machine.protocol import StateMachine
+from rayraft.machine.protocol import QueryTarget
 from rayraft.machine.sharding.attributes.commands import RESHARD_QUERIES
 from rayraft.machine.sharding.shard import BROADCAST_CALL, Elsewhere
 from rayraft.machine.user_code import UserCall, is_user_code_running
@@ -166,7 +167,8 @@ class QueryRunner:
     def __init__(
         self,
         raft: Raft,
-        machine: StateMachine,
+        queries: QueryTarget,
+        instance: Instance,
         clock: TurnClock,
         health: StateHealth,
         pause: ApplyPause,
@@ -176,10 +178,10 @@ class QueryRunner:
         forks: bool,
     ) -> None:
         """Without ``forks``, a large reply is written while the node pauses."""
-        self._raft, self._machine, self._clock = raft, machine, clock
+        self._raft, self._queries, self._instance, self._clock = raft, queries, instance, clock
         self._health, self._apply_pause, self._stalls, self._may_fork = health, pause, stalls, forks
         self._shared_rules = shared_rules
-        self._query_check = machine.queries.query_check
+        self._query_check = queries.query_check
         self._standby = Standby(INLINE_QUERY_TIME_FRACTION * raft.config.election_timeout)
         self.run_event_loop: TakeOver | None = None  # set by the loop's owner; without it, a slow query blocks the node
         self._running: RunningQuery | None = None
@@ -241,7 +243,7 @@ class QueryRunner:
         question = job.query_factory()
         if isinstance(question, bytes):
             return question
-        queries, results, applied = self._machine.queries, None, self._raft.log.applied
+        queries, results, applied = self._queries, None, self._raft.log.applied
         arguments = question.packet, ResultSizeBudget(), question.reply_prefix_and_suffix is not None
         try:
             # Searching the bytes is far cheaper than decoding each call.
@@ -287,17 +289,17 @@ class QueryRunner:
     def _may_be_slow(self, job: DeferredQuery) -> bool:
         if not self._slow_methods.isdisjoint(job.method_names) or self._stalls.has_stalled_a_peer(job.method_names):
             return True
-        if not (job.resent_by_client and self._may_fork and self._machine.queries.has_user_class):
+        if not (job.resent_by_client and self._may_fork and self._queries.has_user_class):
             return False
         now = self._clock.read()
-        methods = job.method_names.intersection(self._machine.description.methods)
+        methods = job.method_names.intersection(self._instance.marks)
         return any(self._trusted_fast_until.get(method, now) <= now for method in methods)
 
     def _has_free_background_slot(self) -> bool:
         return sum(job.reply_spool is not None for job in self.deferred_queries.values()) < MAX_ACTIVE_DEFERRED_QUERIES
 
     def _can_fork(self, job: DeferredQuery) -> bool:
-        is_allowed = self._may_fork and survives_fork() and self._machine.is_in_memory
+        is_allowed = self._may_fork and survives_fork() and self._instance.is_in_memory
         return is_allowed and not job.fork_failed and has_memory_to_fork()
 
     def _start_in_background(
@@ -346,7 +348,7 @@ class QueryRunner:
         ``results`` is None if the queries have yet to run. They then run as ``call`` in a thread, and without one in a
         forked child.
         """
-        queries = self._machine.queries
+        queries = self._queries
         envelope = question.reply_prefix_and_suffix  # only for a single call, so there is a single segment
         seconds = None
         with UserCall():  # pickling a result calls its own methods
@@ -355,7 +357,7 @@ class QueryRunner:
                 if results is None:
                     is_forked = call is None
                     if is_forked and queries.has_user_class:
-                        reseed_global_generators(self._machine.description.cls)
+                        reseed_global_generators(self._instance.cls)
                     began = self._time_without_checks()
                     budget = ResultSizeBudget() if job.fetched_in_chunks else None
                     try:
@@ -390,7 +392,7 @@ class QueryRunner:
         assert self.run_event_loop is not None
         job.query, job.method_names = question, _method_names_in_packet(question.packet)
         methods = job.method_names & _function_names_on_stack(node_thread) or job.method_names
-        self._slow_methods |= methods.intersection(self._machine.description.methods)
+        self._slow_methods |= methods.intersection(self._instance.marks)
         if not job.ticket:
             self._defer(job)
         self._apply_pause.pause_for_reader(call, self._raft.log.applied, is_query=True)
@@ -402,10 +404,10 @@ class QueryRunner:
         self, job: DeferredQuery, call: UserCall, methods: frozenset[str], *, is_on_node_thread: bool
     ) -> None:
         self._running = RunningQuery(job, call, self._clock.read(), is_on_node_thread)
-        self._apply_pause.query = self._machine.queries.slow_query = call
+        self._apply_pause.query = self._queries.slow_query = call
         # A reshard's work grows with the state, and nobody can split it. After a restart it would only begin again.
         self._apply_pause.is_query_limited = not job.method_names <= RESHARD_QUERIES
-        known = methods.intersection(self._machine.description.methods)
+        known = methods.intersection(self._instance.marks)
         self._stalls.begin(known, 0.0 if is_on_node_thread else self._standby.time_limit)
 
     def _end_stall(self) -> None:
@@ -499,7 +501,7 @@ class QueryRunner:
                 elif not job.fetched_in_chunks:
                     spool.read_in_thread(_OK_REPLY)
         except ChildFailed as error:
-            self._machine.raise_fault()
+            self._instance.rows.raise_fault()
             self._record_method_speed(job.method_names, inf)
             job.reply = _aborted_query_reply(job.query, str(error))
             self._close_spool(job)
@@ -510,7 +512,7 @@ class QueryRunner:
         A method that is merely slow there may still run on the node thread, because it may be filling a cache that only
         this process can keep.
         """
-        methods = methods.intersection(self._machine.description.methods)
+        methods = methods.intersection(self._instance.marks)
         if seconds is None:
             return
         if seconds > MAX_QUERY_PAUSE_SECONDS:

@@ -17,8 +17,11 @@ from rayraft.machine.api.change_feed import (
     encode,
     response_envelope,
 )
-from rayraft.machine.protocol import StateMachine
-from rayraft.machine.wire.requests import WRONG_SHARD_REPLY, Status, reply
+from rayraft.machine.calls import encode_call
+from rayraft.machine.code.modules import DISK_KEYVALUE_MODULE, KEYVALUE_MODULE
+from rayraft.machine.instance import Instance
+from rayraft.machine.sharding.shard import encode_broadcast
+from rayraft.machine.wire.requests import WRONG_SHARD_REPLY, Status, pack_calls, reply
 from rayraft.machine.wire.spare_polls import decode_any_poll
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
@@ -54,7 +57,7 @@ class WatchHandler:
     def __init__(
         self,
         raft: Raft,
-        machine: StateMachine,
+        instance: Instance,
         clock: TurnClock,
         querying: QueryRunner,
         due_timers: ScheduledCallProposer,
@@ -62,7 +65,7 @@ class WatchHandler:
         home: str,
     ) -> None:
         """``home`` is the group's ID, which is part of every feed position."""
-        self._raft, self._machine, self._services, self._clock = raft, machine, machine.services, clock
+        self._raft, self._instance, self._services, self._clock = raft, instance, instance.services, clock
         self._query_runner, self._scheduled_call_proposer, self._liveness = querying, due_timers, liveness
         self._group_id = home
         self.waiting_polls: dict[WaitingPoll, None] = {}  # in arrival order; call `publish` while not empty
@@ -116,7 +119,7 @@ class WatchHandler:
         position, process = self._services.feed.last_event_number, polling_process_name(poll)
         if not self._services.shard.owns_polled_topics(poll):
             return WRONG_SHARD_REPLY
-        if not (packet := self._machine.encode_scan_query(poll.topic, exact=poll.exact)):
+        if not (packet := self._encode_scan_query(poll)):
             return self._encode_response(poll, position, [], b"")
         return PreparedQuery(
             packet,
@@ -124,6 +127,20 @@ class WatchHandler:
                 self._group_id, position, self._lease_seconds(process) if process else None
             ),
         )
+
+    def _encode_scan_query(self, poll: Poll) -> bytes:
+        """Return a packet that calls the object's ``scan`` query, or empty bytes if it has none."""
+        scan = self._instance.marks.get("scan")
+        if scan is None or scan.is_command:
+            return b""
+        # An exact poll needs only the key that equals its topic. In a `KeyValue` that key comes first.
+        if poll.exact and self._instance.cls.__module__ in (KEYVALUE_MODULE, DISK_KEYVALUE_MODULE):
+            limit = 1
+            call = encode_call("scan", (poll.topic, limit), {})
+        else:
+            call = encode_call("scan", (poll.topic,), {})
+        # A scan has no key to route by, so it is wrapped like a call to all shards, as of the latest move of keys.
+        return pack_calls([encode_broadcast(call, self._services.shard.last_move)])
 
     def _encode_response(
         self, poll: Poll, position: int, events: list[NumberedEvent], state: bytes | None = None

@@ -6,7 +6,10 @@ from collections.abc import Callable, Sequence
 from typing import BinaryIO
 
 import rayraft.replica.snapshots.compaction_policy as policy
-from rayraft.machine.protocol import StateMachine
+from rayraft.machine.archive_state import ArchiveState
+from rayraft.machine.checks.observer import CommandObserver
+from rayraft.machine.instance import Instance
+from rayraft.machine.protocol import Reloadable
 from rayraft.raft.quorum import UNBOUNDED_INDEX
 from rayraft.raft.raft import Raft
 from rayraft.raft.types import ENTRY_OVERHEAD_BYTES, Entry, HardState, SnapshotMeta
@@ -61,7 +64,10 @@ class Compaction:
         self,
         config: ReplicaConfig,
         raft: Raft,
-        machine: StateMachine,
+        machine: Reloadable,
+        instance: Instance,
+        observer: CommandObserver,
+        archive: ArchiveState,
         store: LogStore,
         snapshots: SnapshotStore,
         snapshotter: Snapshotter,
@@ -77,6 +83,9 @@ class Compaction:
         self._config = config
         self._raft = raft
         self._machine = machine
+        self._instance = instance
+        self._observer = observer
+        self._archive = archive
         self._disk = disk
         self._store = store
         self._snapshots = snapshots
@@ -107,7 +116,7 @@ class Compaction:
         self.pinned_snapshot: SnapshotMeta | None = None  # being uploaded, so it and the log after it are kept
         self.has_work = True  # whether `compact_if_due` may have work to do
         self.last_snapshot_error = ""  # why the last snapshot could not be saved or received
-        machine.observer.replays_sets = self._replays_sets
+        self._observer.replays_sets = self._replays_sets
 
     # --- notifications from the replica -------------------------------------------------------------------------------
 
@@ -168,7 +177,7 @@ class Compaction:
         state = self._snapshots.load(snapshot)
         self._apply_pause.wait()  # for any thread that still reads the old state
         if self._snapshots.size(snapshot) >= LARGE_SNAPSHOT_BYTES:  # do not hold both states in memory
-            self._machine.discard_state()
+            self._instance.discard_state()
             collect_all()
         if self._disk is not None:
             self._snapshotter.close()  # a snapshot of the old state must not be committed after the others are deleted
@@ -229,7 +238,7 @@ class Compaction:
     @property
     def is_awaited_by_replies(self) -> bool:
         """Whether this node leads, and holds back its replies until it has recorded a snapshot."""
-        is_unsaved = self._machine.observer.results.salted_at > self.recorded_index
+        is_unsaved = self._observer.results.salted_at > self.recorded_index
         is_paused = self._must_reload and bool(self._apply_pause.readers)
         return self._raft.is_leader and (is_unsaved or is_paused)
 
@@ -244,7 +253,7 @@ class Compaction:
     def _replays_sets(self, index: int) -> bool:
         """Return whether invariant 10 covers all replays of an entry. A restore may start from an older snapshot."""
         voters = self._raft.log.configurations.in_effect_at(index).voters_with_state()
-        return len(voters) == 1 and self._machine.archive.attachment is None
+        return len(voters) == 1 and self._archive.attachment is None
 
     @property
     def is_snapshot_in_use(self) -> bool:
@@ -361,12 +370,12 @@ class Compaction:
             return
 
         self._pending_snapshot = None  # the new one supersedes it
-        self._results_index = self._machine.observer.results.latest.entry
-        self._salt_index = self._machine.observer.results.salted_at
+        self._results_index = self._observer.results.latest.entry
+        self._salt_index = self._observer.results.salted_at
         self._was_save_awaited = self.is_awaited_by_replies
-        if not self._machine.is_in_memory:
+        if not self._instance.is_in_memory:
             self._interval_bytes[index] = self._interval.log_bytes
-            self._machine.collect_garbage()
+            self._instance.rows.drop_unused_tables()
         self._interval = policy.Interval(index, self._config.snapshot_entries)
         # Keep some entries that the snapshot covers, so that a slightly lagging follower needs no snapshot.
         trailing_count = policy.trailing_entry_count(self._config, self._recent_entry_sizes)
@@ -379,7 +388,7 @@ class Compaction:
             return
         if self._must_reload:  # as of the last snapshot
             self._apply_pause.pause_for_reader(Unfinished(self._is_about_to_reload), index)
-        self._set_search = self._set_search or SetSearch(self._machine)
+        self._set_search = self._set_search or SetSearch(self._instance.roots, self._machine.save)
         self._snapshotter.begin(meta, self._set_search.search_and_save, pause, trial_for(self._machine))
 
     def _is_about_to_reload(self) -> bool:
@@ -438,7 +447,7 @@ class Compaction:
         first_index = self._store.first_index()
         if self._disk is not None:  # a new node that is sent entry 1 instead of a snapshot would run the constructor
             keep_from = max(keep_from, 2)
-        first_for_archive = policy.first_index_for_archive(self._machine.archive, self.pinned_snapshot)
+        first_for_archive = policy.first_index_for_archive(self._archive, self.pinned_snapshot)
         keep_from = min(keep_from, first_for_archive)
         if self._snapshots.has_files(snapshot):  # a state on disk (invariant 6)
             followers = {node: progress for node, progress in self._raft.progress.items() if node != self._raft.id}

@@ -3,13 +3,12 @@
 import gc
 import mmap
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from types import BuiltinFunctionType, FunctionType, ModuleType
 from typing import Any, BinaryIO
 
 from rayraft.machine.disk.rows import RowStore
 from rayraft.machine.pickling.arguments import PLAIN_TYPES
-from rayraft.machine.protocol import StateMachine
 
 _OUTSIDE_THE_STATE = (type, FunctionType, BuiltinFunctionType, ModuleType, RowStore)
 
@@ -17,8 +16,8 @@ _OUTSIDE_THE_STATE = (type, FunctionType, BuiltinFunctionType, ModuleType, RowSt
 class SetSearch:
     """Searches the state in the child or thread that saves it, so the node does not wait for the search."""
 
-    def __init__(self, machine: StateMachine) -> None:
-        self._machine = machine
+    def __init__(self, roots: Callable[[], Iterable[Any]], save: Callable[[BinaryIO], None]) -> None:
+        self._roots, self._save = roots, save
         self._outcome = mmap.mmap(-1, 1)  # shared with a forked child
 
     @property
@@ -26,8 +25,8 @@ class SetSearch:
         return bool(self._outcome[0])
 
     def search_and_save(self, stream: BinaryIO) -> None:
-        self._outcome[0] = holds_set(self._machine.state_roots())
-        self._machine.save(stream)
+        self._outcome[0] = holds_set(self._roots())
+        self._save(stream)
 
 
 def _is_not_plain(value: Any) -> bool:

@@ -110,7 +110,7 @@ def periodic_digest(node: NodeService) -> bool:
 
 def requested_digest(node: NodeService) -> bool:
     try:
-        return bool(node.digest()[1] == on(node, lambda replica: replica.machine.reported_digest()))
+        return bool(node.digest()[1] == on(node, lambda replica: replica.machine.digests.for_operators()))
     except StorageError:
         return False
 

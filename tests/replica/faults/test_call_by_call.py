@@ -14,6 +14,7 @@ from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.pickling.state import object_state
+from rayraft.machine.protocol import Replies
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.timer_calls import FIRE_TIMER_COMMAND
 from rayraft.machine.wire.requests import (
@@ -25,7 +26,7 @@ from rayraft.machine.wire.requests import (
     encode_timer_request,
 )
 from rayraft.raft.types import Entry, EntryKind
-from rayraft.replica.faults.call_by_call import apply_call_by_call, encoded_call_at, format_call
+from rayraft.replica.faults.call_by_call import CallByCallMachine, encoded_call_at, format_call
 
 
 class Shop(KeyValue):
@@ -39,6 +40,10 @@ class Landmine:
 
     def __reduce__(self) -> Any:
         return _explode, ()
+
+
+def apply_call_by_call(machine: ReplicatedMachine, entry: Entry, skipped: Any, begin: Any) -> Replies:
+    return machine.apply(entry, CallByCallMachine(machine.machine, entry, skipped, begin))
 
 
 def _explode() -> None:

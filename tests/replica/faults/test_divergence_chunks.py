@@ -4,6 +4,7 @@ import pytest
 
 import rayraft
 from rayraft.machine import replicated
+from rayraft.machine.hashing import state_digests
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.wire.requests import CHUNK_RULES
 from tests.machine.support import run
@@ -27,7 +28,7 @@ def compared_group(cls: type) -> Group:
 def test_a_corrupt_item_of_a_large_container_is_repaired(cls: type) -> None:
     group = compared_group(cls)
     follower = next(node for node, each in group.replicas.items() if not each.raft.is_leader)
-    assert group[follower].machine.comparison_tag.endswith("+linear" if cls is Store else "+chunks")
+    assert group[follower].machine.digests.comparison_tag.endswith("+linear" if cls is Store else "+chunks")
     corrupt(group, follower)
     compare(group)
     group.until(lambda: data_of(group[follower]).get("k0") == 0)
@@ -36,7 +37,7 @@ def test_a_corrupt_item_of_a_large_container_is_repaired(cls: type) -> None:
 @pytest.mark.parametrize("cls", [Store, rayraft.KeyValue])
 def test_a_logged_comparison_without_chunks_halts_no_node(cls: type) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(replicated, "CHUNK_RULES", CHUNK_RULES + 1)
+        patch.setattr(state_digests, "CHUNK_RULES", CHUNK_RULES + 1)
         group = compared_group(cls)
     for node in (1, 2, 3):
         group.start(node)
@@ -50,7 +51,10 @@ def test_older_rules_keep_their_digest_and_tag() -> None:
     machine = replicated.ReplicatedMachine(ObjectMachine(Store))
     run(machine.machine, "put", "numbers", [*range(100)])
     machine.sessions.rules = CHUNK_RULES - 1
-    assert (machine.comparison_tag, machine.tagged_digest()[:-1]) == (machine.digest_tag, machine.digest())
+    assert (machine.digests.comparison_tag, machine.digests.for_comparison()[:-1]) == (
+        machine.digests.tag,
+        machine.digest(),
+    )
     machine.sessions.rules = CHUNK_RULES
-    assert machine.comparison_tag != machine.digest_tag
-    assert machine.tagged_digest()[:-1] != machine.digest()
+    assert machine.digests.comparison_tag != machine.digests.tag
+    assert machine.digests.for_comparison()[:-1] != machine.digest()

@@ -9,6 +9,7 @@ import pytest
 import rayraft
 from rayraft.machine.checks.packages import InstalledPackages
 from rayraft.machine.disk import tables
+from rayraft.machine.hashing.state_digests import StateDigests
 from rayraft.machine.hashing.tags import FOREIGN_ROWS
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
@@ -30,16 +31,22 @@ def version_1_1_0(*, by_name: bool = True) -> Iterator[None]:
         yield
 
 
-class OldMachine(ReplicatedMachine):
+class OldDigests(StateDigests):
     """rayraft 1.1.0 on Python 3.11.2."""
 
     @property
-    def digest_tag(self) -> str:
-        return "" if self.environment is None else f"2:{self.environment.id:x}"
+    def tag(self) -> str:
+        return "" if self._inputs.environment is None else f"2:{self._inputs.environment.id:x}"
 
-    def tagged_digest(self) -> bytes:
+    def for_comparison(self) -> bytes:
         with version_1_1_0():
-            return self.digest() + b"\0"
+            return self.with_sessions(self.of_object()) + b"\0"
+
+
+class OldMachine(ReplicatedMachine):
+    def __init__(self, machine: ObjectMachine) -> None:
+        super().__init__(machine)
+        self.digests = OldDigests(machine, self.sessions, self.inputs)
 
 
 class UpgradedGroup(Group):
@@ -97,7 +104,7 @@ def test_rolling_upgrade_halts_no_node_and_keeps_detecting_divergence(cls: type)
 def upgraded_rows(before: Any, after: Any, *, by_name: bool) -> ReplicatedMachine:
     """Return a node that has loaded an old snapshot with the rows ``before``, and has then put those ``after``."""
     old = OldMachine(on_engine(Rows))
-    old.environment = OLD
+    old.inputs.environment = OLD
     with version_1_1_0(by_name=by_name):
         for key, value in before.items():
             run(old.machine, "put", key, value)
@@ -112,7 +119,7 @@ A, B = {"a": Color.RED}, {"b": [Color.GREEN]}
 
 def test_rows_hashed_by_name_are_compared_by_length_until_they_are_replaced() -> None:
     early, late = (reloaded(upgraded_rows(*rows, by_name=True), OLD) for rows in ((A, B), (A | B, {})))
-    assert (early.digest_tag, early.digest()) == (late.digest_tag, late.digest())
+    assert (early.digests.tag, early.digest()) == (late.digests.tag, late.digest())
     assert upgraded_rows(A, {}, by_name=True).digest() != late.digest()
     with version_1_1_0(by_name=False):
         run(early.machine, "put", "a", Color.RED)
@@ -123,7 +130,7 @@ def test_rows_hashed_by_name_are_compared_by_length_until_they_are_replaced() ->
 def test_rows_hashed_by_value_are_still_compared_by_content() -> None:
     early, late = upgraded_rows(A, B, by_name=False), upgraded_rows(A | B, {}, by_name=False)
     wrong = upgraded_rows(A, {"b": [Color.RED]}, by_name=False)
-    assert early.digest_tag == late.digest_tag == wrong.digest_tag
+    assert early.digests.tag == late.digests.tag == wrong.digests.tag
     assert early.digest() == late.digest() != wrong.digest()
 
 
@@ -133,8 +140,8 @@ def test_old_table_that_is_too_large_to_search_is_compared_by_length(
 ) -> None:
     current = upgraded_rows(A | B, {}, by_name=False)
     monkeypatch.setattr(tables, limit, 1)
-    assert upgraded_rows(A | B, {}, by_name=False).digest_tag.endswith(FOREIGN_ROWS)
-    assert not reloaded(current, InstalledPackages({"other": "1"})).digest_tag.endswith(FOREIGN_ROWS)
+    assert upgraded_rows(A | B, {}, by_name=False).digests.tag.endswith(FOREIGN_ROWS)
+    assert not reloaded(current, InstalledPackages({"other": "1"})).digests.tag.endswith(FOREIGN_ROWS)
 
 
 def test_reading_a_row_that_was_hashed_by_name_is_no_stray_write() -> None:

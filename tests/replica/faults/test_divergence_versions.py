@@ -10,6 +10,7 @@ import pytest
 import rayraft
 from rayraft.machine.checks.packages import InstalledPackages
 from rayraft.machine.disk import values
+from rayraft.machine.hashing.state_digests import StateDigests
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.types import NodeId
@@ -30,11 +31,17 @@ class Store:
         self._data[key] = value
 
 
-class VersionedMachine(ReplicatedMachine):
-    """Its state hashes differently in each environment."""
+class VersionedDigests(StateDigests):
+    """A state hashes differently in each environment."""
 
-    def tagged_digest(self) -> bytes:
-        return self.digest_tag.encode() + self.digest() + b"\0"
+    def for_comparison(self) -> bytes:
+        return self.tag.encode() + self.with_sessions(self.of_object()) + b"\0"
+
+
+class VersionedMachine(ReplicatedMachine):
+    def __init__(self, machine: ObjectMachine) -> None:
+        super().__init__(machine)
+        self.digests = VersionedDigests(machine, self.sessions, self.inputs)
 
 
 class MixedGroup(Group):
@@ -53,7 +60,7 @@ class MixedGroup(Group):
 
     def make_machine(self, node: NodeId) -> ReplicatedMachine:
         machine = self.kind(ObjectMachine(Store))
-        machine.environment = self.environments[node]
+        machine.inputs.environment = self.environments[node]
         return machine
 
     def check_snapshots_without_divergence(self) -> None:
@@ -105,7 +112,7 @@ class Rows(Store):
 def reloaded(machine: ReplicatedMachine, environment: InstalledPackages) -> ReplicatedMachine:
     machine.save(stream := io.BytesIO())
     other = ReplicatedMachine(on_engine(Rows, engine=machine.rows.engine))
-    other.environment = environment
+    other.inputs.environment = environment
     other.restore(io.BytesIO(stream.getvalue()))
     return other
 
@@ -114,7 +121,7 @@ def test_row_hashes_from_other_packages_are_not_compared(monkeypatch: pytest.Mon
     machines = [ReplicatedMachine(on_engine(Rows)) for _ in range(2)]
     for number, machine in enumerate(machines):
         monkeypatch.setattr(values, "content_digest", lambda value, number=number: bytes([number]))
-        machine.environment = OLD
+        machine.inputs.environment = OLD
         run(machine.machine, "put", "key", msgspec.msgpack.Ext(1, b"from a package"))
     assert len({reloaded(each, OLD).digest() for each in machines}) == 2
     assert len({reloaded(reloaded(each, NEW), NEW).digest() for each in machines}) == 1

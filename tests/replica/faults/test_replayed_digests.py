@@ -218,11 +218,11 @@ def test_built_in_class_opens_after_its_memory_was_wrong() -> None:
 @pytest.mark.parametrize("cls", [Database, Tables, StoredTables])
 def test_other_image_is_not_refused(cls: type, shape: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
     group = with_logged_digest(cls, **shape)
-    digest = group.elect().machine.object_digest()
+    digest = group.elect().machine.digests.of_object()
     monkeypatch.setattr(Table, "layout", b"two chunks")
     group.restart_all()
     assert group.state() == ["first", "first"]
-    assert group.elect().machine.object_digest() != digest
+    assert group.elect().machine.digests.of_object() != digest
 
 
 @pytest.mark.parametrize("cls", [Database, Tables, StoredTables])

@@ -183,10 +183,10 @@ def test_replicated_clock_resumes_from_the_timestamp_of_a_skipped_poison_command
     caller.submit(group.elect(), "put", POISON, 2)
     group.until(group.all_stuck)
     group.rest(5.0)  # a stuck node leads, and sends heartbeats
-    assert not any(replica.machine.time > 1e12 + 20_000 for replica in group.replicas.values())
+    assert not any(replica.machine.sessions.time > 1e12 + 20_000 for replica in group.replicas.values())
     group.repair(Repair(group[1].stuck.index, skipped=(0, 0)))  # type: ignore[union-attr]
     leader = group.elect()
-    assert leader.log_time.read(group.now) >= leader.machine.time > 1e12 + 20_000
+    assert leader.log_time.read(group.now) >= leader.machine.sessions.time > 1e12 + 20_000
 
 
 def test_requests_to_hold_or_retry_a_poison_command_are_rejected_when_no_node_is_stuck() -> None:

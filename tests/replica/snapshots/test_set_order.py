@@ -67,7 +67,7 @@ def take_snapshot(group: Agreeing) -> None:
 
 
 def object_of(replica: Replica) -> Any:
-    return replica.machine.state_roots()[0]
+    return replica.machine.instance.roots()[0]
 
 
 def check_replay(group: Agreeing) -> None:
@@ -186,11 +186,11 @@ def test_search_leaves_out_code_and_ends_in_a_cycle() -> None:
 
 def test_node_learns_what_its_forked_child_has_found(tmp_path: Path) -> None:
     machine = ReplicatedMachine(ObjectMachine(Frontier))
-    machine.construct()
-    search = SetSearch(machine)
+    machine.instance.construct()
+    search = SetSearch(machine.instance.roots, machine.save)
     snapshotter = ForkSnapshotter(FileSnapshotStore(tmp_path))
     for index, todo in enumerate([{1}, [1]], 1):
-        machine.state_roots()[0].todo = todo
+        machine.instance.roots()[0].todo = todo
         snapshotter.begin(SnapshotMeta(index, 1), search.search_and_save, no_pause)
         until(snapshotter.poll)
         assert search.has_found_set is (type(todo) is set)

@@ -12,11 +12,12 @@ from rayraft.errors import ArchiveUnavailable
 from rayraft.lab.simulation.archiving.store import StoreConnection
 from rayraft.lab.simulation.checks.invariants import Invariants, InvariantViolated
 from rayraft.lab.simulation.effects import Crash
-from rayraft.lab.simulation.images import DiskImage, EntryTimes, GroupImage, Replies
+from rayraft.lab.simulation.images import DiskImage, EntryTimes, GroupImage
 from rayraft.lab.simulation.node import Node, RequestKind
 from rayraft.lab.simulation.operators import OPERATOR_NETWORK_ADDRESS
 from rayraft.lab.simulation.plan import Plan
 from rayraft.lab.simulation.world import World
+from rayraft.machine.protocol import Replies
 from rayraft.machine.wire.archived_calls import ArchivedCall
 from rayraft.machine.wire.requests import Status, request_header
 from rayraft.raft.raft import Raft

@@ -53,9 +53,10 @@ from rayraft.lab.simulation.checks.log_time import LogTimeChecker
 from rayraft.lab.simulation.checks.model import comparable_result, model_after
 from rayraft.lab.simulation.checks.quorums import is_quorum, quorums_overlap
 from rayraft.lab.simulation.disk import SimulatedLog
-from rayraft.lab.simulation.images import GroupImage, Replies, effect_of
+from rayraft.lab.simulation.images import GroupImage, effect_of
 from rayraft.lab.simulation.plan import Feature
 from rayraft.machine.calls import decode_call, decode_results
+from rayraft.machine.protocol import Replies
 from rayraft.machine.wire.requests import (
     ARCHIVE_SESSION,
     NEW_SESSION,
@@ -526,7 +527,7 @@ class Invariants:
         if after.version != before.version:
             self._world.trace.event_counts["class upgrades"] += 1
             self._use(Feature.UPGRADES)
-        if not node.machine.is_in_memory and after.data != before.data:
+        if node.machine.rows.in_use and after.data != before.data:
             self._use(Feature.DISK)
         if self._world.plan.has(Feature.TIMERS) and any(key[0] == TIMER_SESSION for key, _ in replies):
             self._use(Feature.TIMERS)

@@ -8,7 +8,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from rayraft.errors import UpgradeFailed
-from rayraft.lab.simulation.images import History, Replies, State
+from rayraft.lab.simulation.images import History, State
 from rayraft.lab.simulation.machines import comparable_state, initial_machine
 from rayraft.lab.simulation.objects import TIMER_COUNT_KEY, TIMER_DELAY_SECONDS
 from rayraft.lab.simulation.plan import Feature, Plan
@@ -18,6 +18,7 @@ from rayraft.machine.api.guards import NOT_READY_MESSAGE
 from rayraft.machine.archive_state import ArchiveState, Attach, decode_control
 from rayraft.machine.calls import KEYED_CALL_METHOD, REJECTED_CALL, Raised, decode_call, decode_results
 from rayraft.machine.objects import UPGRADE_COMMAND
+from rayraft.machine.protocol import Replies
 from rayraft.machine.sharding.shard import Elsewhere
 from rayraft.machine.streamed_queries import STREAMED_QUERY
 from rayraft.machine.wire.requests import (

@@ -1,0 +1,79 @@
+"""The hashes of a node's whole state, in the forms that replicas, operators and tests compare."""
+
+import hashlib
+
+from rayraft.machine.checks.replay_inputs import ReplayInputs
+from rayraft.machine.hashing import tags
+from rayraft.machine.hashing.columns import hash_chunk
+from rayraft.machine.hashing.tags import TaggedContent, UnchangedContent
+from rayraft.machine.objects import ObjectMachine
+from rayraft.machine.sessions import SessionTable
+from rayraft.machine.wire.requests import CHUNK_RULES, RECOVERY_RULES
+
+
+class StateDigests:
+    """Each digest reads the whole state, so it may run wherever `StateMachine.save` may."""
+
+    def __init__(self, machine: ObjectMachine, sessions: SessionTable, inputs: ReplayInputs) -> None:
+        self._machine = machine
+        self._sessions = sessions
+        self._inputs = inputs
+        self._has_foreign_rows = False  # whether the rows on disk were hashed under another tag
+
+    def on_restored(self, saved_tag: str) -> None:
+        self._has_foreign_rows = tags.has_foreign_rows(self._machine.rows, saved_tag, self._inputs.environment)
+
+    @property
+    def tag(self) -> str:
+        """Names the hashing scheme and the packages. Unequal digests prove a difference only if this is equal."""
+        tag = tags.tag_of(self._inputs.environment)
+        if tag and self._machine.snapshots.is_corrected:
+            tag += tags.CORRECTED
+        return tag + tags.FOREIGN_ROWS if tag and self._has_foreign_rows else tag
+
+    @property
+    def comparison_tag(self) -> str:
+        """Like `tag`, for the result of `for_comparison`."""
+        if self._sessions.hashes_linearly:
+            return self.tag + tags.LINEAR
+        return self.tag + tags.CHUNKED if self._sessions.rules >= CHUNK_RULES else self.tag
+
+    def for_comparison(self) -> bytes:
+        """Return the hash that replicas compare, then one without the images if there are any, and a byte of flags."""
+        content = self._new_stand_in()
+        digest = self.with_sessions(self._logged_digest(content))
+        if not (isinstance(content, TaggedContent) and content.images.has_images):
+            return digest + bytes([content.flags])
+        if self._sessions.rules >= RECOVERY_RULES:  # a replay must reproduce at least what is outside the images
+            digest += self._logged_digest(TaggedContent(self.tag, omits_images=True))
+        return digest + bytes([content.flags | tags.HAS_IMAGES])
+
+    def for_operators(self) -> bytes:
+        """Return a hash of the object alone, in a form that every member computes."""
+        if self._machine.has_user_class and self._sessions.rules >= RECOVERY_RULES:
+            return self._machine.linear_digest(TaggedContent(self.tag))
+        return self.of_object()
+
+    def for_this_process(self) -> tuple[bytes, bytes]:
+        """Return hashes of the object and the sessions with and without the images. They are never stored."""
+        content = TaggedContent(self.tag)
+        whole = self.with_sessions(self._machine.linear_digest(content))
+        if not content.images.has_images:
+            return whole, whole
+        return whole, self.with_sessions(self._machine.linear_digest(TaggedContent(self.tag, omits_images=True)))
+
+    def of_object(self) -> bytes:
+        """Return a hash of the object alone, which a group restored from a backup shares."""
+        return self._machine.digest(self._new_stand_in() if self.tag else None)
+
+    def with_sessions(self, object_digest: bytes) -> bytes:
+        return hashlib.blake2b(self._sessions.digest() + object_digest, digest_size=16).digest()
+
+    def _logged_digest(self, content: UnchangedContent) -> bytes:
+        if self._sessions.hashes_linearly and isinstance(content, TaggedContent):
+            return self._machine.linear_digest(content)
+        return self._machine.digest(content, hash_chunk if self._sessions.rules >= CHUNK_RULES else None)
+
+    def _new_stand_in(self) -> UnchangedContent:
+        """Return a function that chooses what one digest hashes in place of each object, and collects its flags."""
+        return TaggedContent(self.tag) if self._machine.has_user_class else UnchangedContent()
