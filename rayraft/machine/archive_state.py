@@ -113,16 +113,18 @@ class ArchiveState(msgspec.Struct):
         previous = self.branch_points[-1][1] if self.branch_points else 0
         checksum = zlib.crc32(entry.data, zlib.crc32(b"%d %d" % (entry.index, entry.term), previous))
         self.branch_points = (*self.branch_points, (entry.index, checksum))[-MAX_BRANCH_POINTS:]
-        self.term, self.command_term = entry.term, entry.term if is_command else self.command_term
+        self.term = entry.term
+        if is_command:
+            self.command_term = entry.term
 
     def apply(self, control: Control) -> None:
+        """Apply a logged request. One that concerns another archive than the attached one is ignored."""
         current = self.attachment
         url, launch = (None, "") if current is None else (current.settings.url, current.launch)
         if isinstance(control, Attach):
             new = control.attachment
             if new is None or control.restored or new.settings.url != url:
-                self.attachment, self.log_bytes, self.archived_index, self.archived_bytes = new, 0, 0, 0
-                self.branch_points, self.term, self.command_term, self.repairs = (), 0, 0, ()
+                self._become(ArchiveState(attachment=new))
             else:
                 self.attachment = msgspec.structs.replace(new, fenced=self.fenced, launch=new.launch or launch)
         elif current is None or control.url != url:
@@ -138,6 +140,8 @@ class ArchiveState(msgspec.Struct):
 
     def load(self, data: bytes) -> None:
         """Replace this state with the result of `dump`."""
-        saved = msgspec.msgpack.decode(data, type=ArchiveState) if data else ArchiveState()
+        self._become(msgspec.msgpack.decode(data, type=ArchiveState) if data else ArchiveState())
+
+    def _become(self, other: ArchiveState) -> None:
         for name in self.__struct_fields__:
-            setattr(self, name, getattr(saved, name))
+            setattr(self, name, getattr(other, name))

@@ -10,6 +10,7 @@
 
 import traceback
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import BinaryIO
 
 from rayraft.machine.checks.replay_inputs import ReplayInputs
@@ -37,6 +38,7 @@ def _release(stray: StrayCommand) -> str:
     return stray.method
 
 
+@dataclass(eq=False, repr=False)
 class EntryApplier:
     """Applies log entries to the replicated object.
 
@@ -49,31 +51,19 @@ class EntryApplier:
        it got there by a retry, a restart or a snapshot.
     """
 
-    def __init__(
-        self,
-        log: RaftLog,
-        machine: StateMachine,
-        commands: CommandRunner,
-        fragments: Reassembly,
-        inputs: ReplayInputs,
-        crash_marker: CrashMarker,
-        health: StateHealth,
-        state_check: DivergenceCheck,
-        replay_check: ReplayCheck,
-        halt: Callable[[HaltReason, int], None],
-        keepalive: Keepalive,
-    ) -> None:
-        self._keepalive = keepalive
-        self._log = log
-        self._machine = machine
-        self._commands = commands
-        self._fragments = fragments
-        self._inputs = inputs
-        self._health = health
-        self._divergence_check = state_check
-        self._halt = halt
-        self._crash_marker = crash_marker
-        self._replay_check = replay_check
+    _log: RaftLog
+    _machine: StateMachine
+    _commands: CommandRunner
+    _fragments: Reassembly
+    _inputs: ReplayInputs
+    _crash_marker: CrashMarker
+    _health: StateHealth
+    _divergence_check: DivergenceCheck
+    _replay_check: ReplayCheck
+    _halt: Callable[[HaltReason, int], None]
+    _keepalive: Keepalive
+
+    def __post_init__(self) -> None:
         self._applied_repairs: set[Repair] = set()  # repairs applied since the state was restored
         self.revert: Callable[[str, int], None]  # `StrayReverter.revert`, which itself needs this object
 

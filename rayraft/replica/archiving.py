@@ -2,6 +2,7 @@
 
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import lru_cache, partial
 from math import inf
 from typing import NamedTuple
@@ -61,6 +62,7 @@ class _HeldReply(NamedTuple):
         return self.commit <= progress.verified_index and self.snapshot_index <= progress.snapshot_index
 
 
+@dataclass(eq=False, repr=False)
 class Archiving:
     """The `LogSource` of a node. Everything runs on the node thread, and nothing here touches the store.
 
@@ -71,36 +73,31 @@ class Archiving:
     4. A resumed group uploads nothing, and is not fenced, until `start` has confirmed or changed its archive.
     """
 
-    def __init__(
-        self,
-        raft: Raft,
-        archive: ArchiveState,
-        instance: Instance,
-        sessions: SessionTable,
-        results: ResultChain,
-        store: LogStore,
-        snapshots: SnapshotStore,
-        compaction: Compaction,
-        planned_snapshots: PlannedSnapshots,
-        health: StateHealth,
-        log_time: LogTime,
-        clock: Callable[[], float],
-        wall_clock: Callable[[], float],
-        cluster_id: str,
-        submit: Callable[[bytes, ReplyCallback], None],
-    ) -> None:
-        self._raft, self._store, self._snapshots = raft, store, snapshots
-        self._archive, self._instance, self._sessions, self._results = archive, instance, sessions, results
-        self._compaction, self._health, self._log_time = compaction, health, log_time
-        self._clock, self._wall_clock, self._cluster_id, self._submit = clock, wall_clock, cluster_id, submit
+    _raft: Raft
+    _archive: ArchiveState
+    _instance: Instance
+    _sessions: SessionTable
+    _results: ResultChain
+    _store: LogStore
+    _snapshots: SnapshotStore
+    _compaction: Compaction
+    _planned_snapshots: PlannedSnapshots
+    _health: StateHealth
+    _log_time: LogTime
+    _clock: Callable[[], float]
+    _wall_clock: Callable[[], float]
+    _cluster_id: str
+    _submit: Callable[[bytes, ReplyCallback], None]
+
+    def __post_init__(self) -> None:
         self.attachment: Attachment | None = None  # as of the last `on_attachment_changed`
         self.wake_writer: Callable[[], None] = lambda: None
         self.launch = ""  # the `Attachment.launch` that this node waits for, if any
         self.store_requests = 0
         self.is_draining = False  # no more commands are accepted, because the group is shutting down
         self._drain_until = 0.0
-        self._planned_snapshots, self._wanted_snapshot_index = planned_snapshots, 0
-        planned_snapshots.on_goal_reached = lambda: self.wake_writer()  # it is replaced later
+        self._wanted_snapshot_index = 0
+        self._planned_snapshots.on_goal_reached = lambda: self.wake_writer()  # it is replaced later
         self._release_callbacks: list[ReplyCallback] = []
         self._held_replies: deque[_HeldReply] = deque()
         self._progress = UploadProgress("", 0, 0, 0.0, (), is_released=False)

@@ -1,5 +1,7 @@
 """Proposes the calls scheduled with `rayraft.after` and `rayraft.on_process_exit` when they fall due."""
 
+from dataclasses import dataclass
+
 from rayraft.machine.api.services import Services
 from rayraft.machine.api.timers import Timers
 from rayraft.machine.disk.rows import RowFault
@@ -18,6 +20,7 @@ from rayraft.replica.log_time import LogTime
 LOG_TIME_CHECKPOINT_SECONDS = 10.0
 
 
+@dataclass(eq=False, repr=False)
 class ScheduledCallProposer:
     """Proposes log entries on the leader for timers and process-exit callbacks when they are due.
 
@@ -27,20 +30,17 @@ class ScheduledCallProposer:
     3. The command that schedules a call for a process's exit may arrive after the exit was reported.
     """
 
-    def __init__(
-        self,
-        raft: Raft,
-        services: Services,
-        sessions: SessionTable,
-        timer_calls: TimerCalls,
-        clock: TurnClock,
-        log_time: LogTime,
-        liveness: Liveness,
-        replay_check: ReplayCheck,
-    ) -> None:
-        self._raft, self._sessions, self._timer_calls, self._clock = raft, sessions, timer_calls, clock
-        self._log_time, self._liveness, self._replay_check = log_time, liveness, replay_check
-        self.timers, self._rows = services.timers, services.rows
+    _raft: Raft
+    _services: Services
+    _sessions: SessionTable
+    _timer_calls: TimerCalls
+    _clock: TurnClock
+    _log_time: LogTime
+    _liveness: Liveness
+    _replay_check: ReplayCheck
+
+    def __post_init__(self) -> None:
+        self.timers = self._services.timers
         self._last_proposed_index = 0  # index of the last entry proposed here
         # `Timers.process_generation` and `Liveness.death_count` at the last check that found nothing due.
         self._last_exit_callback_check = (0, 0)
@@ -64,7 +64,7 @@ class ScheduledCallProposer:
         try:
             self._propose()
         except RowFault:
-            self._rows.raise_fault()
+            self._services.rows.raise_fault()
 
     def _propose(self) -> None:
         raft, now, timers = self._raft, self._clock.turn_start, self.timers
@@ -86,17 +86,18 @@ class ScheduledCallProposer:
         elif not numbers and self._log_time.last_query_time < checkpoint:
             return
         calls = list(map(self._timer_calls.encode, numbers))
-        self._rows.raise_fault()  # otherwise a call that only this node cannot read would be refused on all of them
+        self._services.rows.raise_fault()  # otherwise a call that only this node cannot read would be refused on all of them
         requests = [encode_timer_request(calls)] if calls else []
         batch = self._log_time.new_batch(now, requests, self._replay_check.take_record())
         self._last_proposed_index = raft.propose([encode_trimmed_batch(batch)])
 
     def _due_exit_callbacks(self, timers: Timers) -> list[int]:
-        over = self._liveness.dead_processes
-        present = timers.process_generation, self._liveness.death_count
-        if not timers.awaited_processes or not over or present == self._last_exit_callback_check:
+        """Return the timers that wait for a dead process. Search only after a new such timer or a new death."""
+        dead = self._liveness.dead_processes
+        counts = timers.process_generation, self._liveness.death_count
+        if not timers.awaited_processes or not dead or counts == self._last_exit_callback_check:
             return []
-        due = timers.timer_ids_for_exited_processes(over)
+        due = timers.timer_ids_for_exited_processes(dead)
         if not due:
-            self._last_exit_callback_check = present
+            self._last_exit_callback_check = counts
         return due

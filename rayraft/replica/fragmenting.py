@@ -1,6 +1,7 @@
 """Splitting a large request into small entries, so that no write, message or turn grows with its size."""
 
 from collections import deque
+from math import ceil
 from typing import cast
 
 from rayraft.machine.calls import PICKLE_PREFIX
@@ -91,9 +92,11 @@ class Fragmenter:
             if not self._is_large(self.queue[0]) or self._log_time.shared_rules() < FRAGMENT_RULES:
                 self._recent_entries.append((index, len(self.queue[0])))
                 return [self.queue.popleft()]
-            self._is_upgrade, validator.upgrade_proposed = validator.upgrade_proposed, False
+            self._is_upgrade = validator.upgrade_proposed  # it counts as proposed only with its last fragment
+            validator.upgrade_proposed = False
         request, start = self.queue[0], self._offset
-        self._offset += max(min(self.fragment_bytes, self.window.piece_bytes), -(-len(request) // self.max_fragments))
+        min_bytes = ceil(len(request) / self.max_fragments)
+        self._offset += max(min(self.fragment_bytes, self.window.piece_bytes), min_bytes)
         data = cast(bytes, memoryview(request)[start : self._offset])  # encoded like bytes
         self._recent_entries.append((index, len(data)))
         self.window.on_sent(index, len(data), self._raft.now)

@@ -7,6 +7,7 @@ to the *built-in* classes that come with rayraft.
 
 import os
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from rayraft.formats.reload_triggers import triggers_to_log
 from rayraft.machine.archive_state import ArchiveState
@@ -24,6 +25,7 @@ SEED_BYTES = 32  # as many as a token from `secrets` has
 _UNKNOWN = 0  # in place of a log time
 
 
+@dataclass(eq=False, repr=False)
 class LogTime:
     """The log time: the timestamp in milliseconds that the leader writes into entries to drive TTLs and timers.
 
@@ -41,31 +43,18 @@ class LogTime:
     base from each heartbeat, and a leader chooses it once per term. The sessions have the last applied time.
     """
 
-    def __init__(
-        self,
-        raft: Raft,
-        sessions: SessionTable,
-        queries: QueryTarget,
-        instance: Instance,
-        archive: ArchiveState,
-        validator: RequestValidator,
-        health: StateHealth,
-        clock: Callable[[], float],
-        time_of_day: Callable[[], float],
-        founded: int,
-    ) -> None:
-        """``clock`` is the node's monotonic clock, and ``time_of_day`` its wall clock. Both are in seconds."""
-        self._raft = raft
-        self._sessions = sessions
-        self._queries = queries
-        self._instance = instance
-        self._archive = archive
-        self._validator = validator
-        self._health = health
-        self._clock = clock
-        # The bootstrap time (see `cluster_creation_time`), stored next to the time in each entry.
-        self.bootstrap_time = founded
-        self._wall_clock = time_of_day
+    _raft: Raft
+    _sessions: SessionTable
+    _queries: QueryTarget
+    _instance: Instance
+    _archive: ArchiveState
+    _validator: RequestValidator
+    _health: StateHealth
+    _clock: Callable[[], float]  # monotonic, in seconds
+    _wall_clock: Callable[[], float]
+    bootstrap_time: int  # see `cluster_creation_time`; it is stored next to the time in each entry
+
+    def __post_init__(self) -> None:
         self._term = 0  # the term in which the log time was ``_base_log_time``
         self._base_log_time = _UNKNOWN
         self._base_local_time = 0.0  # the local clock reading that corresponds to ``_base_log_time``

@@ -1,5 +1,7 @@
 """Going back to an earlier state of this node, by loading its snapshot and replaying its log."""
 
+from dataclasses import dataclass
+
 from rayraft.machine.checks.results import ResultChain
 from rayraft.raft.raft import Raft
 from rayraft.raft.types import NO_NODE
@@ -10,6 +12,7 @@ from rayraft.replica.snapshots.compaction import Compaction
 from rayraft.storage.protocol import LogStore
 
 
+@dataclass(eq=False, repr=False)
 class StateRebuilder:
     """Discards whatever has happened to the state outside the log. The node serves nothing meanwhile.
 
@@ -17,23 +20,13 @@ class StateRebuilder:
     agreement on results either finds a node that has the acknowledged state, or refuses the replay.
     """
 
-    def __init__(
-        self,
-        raft: Raft,
-        chain: ResultChain,
-        store: LogStore,
-        applier: EntryApplier,
-        compaction: Compaction,
-        keepalive: Keepalive,
-        disk: DiskState | None,
-    ) -> None:
-        self._raft = raft
-        self._store = store
-        self._applier = applier
-        self._compaction = compaction
-        self._keepalive = keepalive
-        self._disk = disk
-        self._chain = chain
+    _raft: Raft
+    _chain: ResultChain
+    _store: LogStore
+    _applier: EntryApplier
+    _compaction: Compaction
+    _keepalive: Keepalive
+    _disk: DiskState | None
 
     def rebuild(self, last_index: int, *, needs_snapshot: bool = True) -> None:
         """Replace the state with that after the entry at ``last_index``, which is the last one that was applied."""

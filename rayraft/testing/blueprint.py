@@ -89,7 +89,7 @@ class Blueprint:
         return replicated
 
     def _replay(self, entries: list[Entry]) -> tuple[bytes, bytes]:
-        """Return the `local_digests` of a second replica that has applied ``entries``."""
+        """Return the digests of a second replica that has applied ``entries``."""
         second = self.build()
         for entry in entries:
             second.apply(entry)
@@ -107,7 +107,7 @@ class Blueprint:
             return self._replay(entries) == replayed
 
     def verify_replay(self, entries: list[Entry], digests: tuple[bytes, bytes]) -> None:
-        """Raise StateDiverged unless replaying ``entries`` on a second replica produces these `local_digests`."""
+        """Raise StateDiverged unless replaying ``entries`` on a second replica produces these digests."""
         has_changed_globals = bool(self._global_state.changed_values())
         if self._is_reproduced(entries, digests, self._global_state.with_first_values):
             return

@@ -10,6 +10,7 @@ what a node remembers for that.
 
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 
 from rayraft.machine.checks.observer import CommandObserver
@@ -46,6 +47,7 @@ SLOW_APPLY_SECONDS = 0.0005  # beyond this, it pays to send a message so that fo
 _STATUSES_WITHOUT_STATE = frozenset({Status.NOT_LEADER, Status.BUSY, Status.FAILED, Status.TOO_STALE})
 
 
+@dataclass(eq=False, repr=False)
 class ResultAgreement:
     """Stands between a node and its callers, for commands, polls and all queries but stale reads.
 
@@ -55,42 +57,31 @@ class ResultAgreement:
        for an election timeout.
     """
 
-    def __init__(
-        self,
-        config: ReplicaConfig,
-        raft: Raft,
-        observer: CommandObserver,
-        digests: StateDigests,
-        health: StateHealth,
-        replay_check: ReplayCheck,
-        marker: CrashMarker,
-        compaction: Compaction,
-        exchange: SnapshotExchange,
-        halt: Callable[[HaltReason, int], None],
-        send: Callable[[list[AnyMessage]], None],
-        salt: int,
-    ) -> None:
-        """Start from the snapshot that the machine has loaded. ``salt`` is a random number."""
-        self._config = config
-        self._raft = raft
-        self._observer = observer
-        self._digests = digests
-        self._health = health
-        self._replay_check = replay_check
-        self._compaction = compaction
-        self._exchange = exchange
-        self._halt = halt
-        self._send_messages = send
+    _config: ReplicaConfig
+    _raft: Raft
+    _observer: CommandObserver
+    _digests: StateDigests
+    _health: StateHealth
+    _replay_check: ReplayCheck
+    _marker: CrashMarker
+    _compaction: Compaction
+    _exchange: SnapshotExchange
+    _halt: Callable[[HaltReason, int], None]
+    _send_messages: Callable[[list[AnyMessage]], None]
+    _salt: int  # a random number
+
+    def __post_init__(self) -> None:
+        """Start from the snapshot that the machine has loaded."""
         self._chain = self._observer.results
-        self._chain.salt = salt
+        self._chain.salt = self._salt
         self._observer.sampling_tag = self._sampling_tag
-        self._observer.is_leading = lambda term: raft.is_leader and term == raft.term
-        self._acceptor = Acceptor(raft.log, self._chain, health, marker)
+        self._observer.is_leading = lambda term: self._raft.is_leader and term == self._raft.term
+        self._acceptor = Acceptor(self._raft.log, self._chain, self._health, self._marker)
         self._restart_count = self._chain.restart_count
         self.held: deque[tuple[int, float, ReplyCallback, bytes]] = deque()  # with the index it needs, and since when
         self.is_applying_slow = False
         self._seen_checksum = self._chain.latest  # by `advance`
-        self._term = raft.term
+        self._term = self._raft.term
         self._leading: LeaderRole | None = None
         self._follower: ResultFollower | None = self._new_follower()
         self._takeover: Takeover | None = None

@@ -1,5 +1,7 @@
 """A follower's part in the agreement on results, for one term."""
 
+from dataclasses import dataclass
+
 from rayraft.machine.checks.observer import CommandObserver, differing_commands
 from rayraft.machine.hashing.state_digests import StateDigests
 from rayraft.raft.raft import Raft
@@ -14,6 +16,7 @@ from rayraft.replica.snapshots.exchange import SnapshotExchange
 MAX_WAITING_PROPOSALS = 8
 
 
+@dataclass(eq=False, repr=False)
 class ResultFollower:
     """Compares the leader's proposals with this node's results, and fetches the leader's snapshot if they differ.
 
@@ -24,26 +27,17 @@ class ResultFollower:
     2. After an objection, it accepts nothing more until its state has been replaced.
     """
 
-    def __init__(
-        self,
-        raft: Raft,
-        observer: CommandObserver,
-        digests: StateDigests,
-        acceptor: Acceptor,
-        health: StateHealth,
-        compaction: Compaction,
-        exchange: SnapshotExchange,
-        send: Send,
-    ) -> None:
-        self._raft = raft
-        self._observer = observer
-        self._digests = digests
+    _raft: Raft
+    _observer: CommandObserver
+    _digests: StateDigests
+    _acceptor: Acceptor
+    _health: StateHealth
+    _compaction: Compaction
+    _exchange: SnapshotExchange
+    _send: Send
+
+    def __post_init__(self) -> None:
         self._chain = self._observer.results
-        self._acceptor = acceptor
-        self._health = health
-        self._compaction = compaction
-        self._exchange = exchange
-        self._send = send
         self._question: Question | None = None
         self._proposals: list[Proposal] = []  # for entries that are not applied yet
         self._objection: Objection | None = None

@@ -28,6 +28,7 @@ class Peer:
     awaited: int = 0
 
 
+@dataclass(eq=False, repr=False)
 class ResultLeader:
     """Proposes this node's results to the followers, and advances `Acceptor.agreed` as they match.
 
@@ -39,35 +40,26 @@ class ResultLeader:
     3. A witness is asked only for what all responsive voters that have the state have matched.
     """
 
-    def __init__(
-        self,
-        raft: Raft,
-        leading: LeaderRole,
-        observer: CommandObserver,
-        digests: StateDigests,
-        acceptor: Acceptor,
-        health: StateHealth,
-        compaction: Compaction,
-        send: Send,
-    ) -> None:
-        self._raft = raft
-        self._leading = leading
-        self._observer = observer
-        self._digests = digests
+    _raft: Raft
+    _leading: LeaderRole
+    _observer: CommandObserver
+    _digests: StateDigests
+    _acceptor: Acceptor
+    _health: StateHealth
+    _compaction: Compaction
+    _send: Send
+
+    def __post_init__(self) -> None:
         self._chain = self._observer.results
-        self._acceptor = acceptor
-        self._health = health
-        self._compaction = compaction
-        self._send = send
         self._peers = defaultdict[NodeId, Peer](Peer)
         self._has_new_votes = True
-        self._snapshot_index = compaction.recorded_index  # as the followers know it
+        self._snapshot_index = self._compaction.recorded_index  # as the followers know it
         self._snapshot_retry_at = 0.0
         self._objections: dict[NodeId, Objection] = {}
         self._decide_at = FOREVER  # about those
         self._has_yielded = False
         self._must_impose = False
-        self._divergence_index = raft.log.applied  # of the last comparison of whole states that was acted on
+        self._divergence_index = self._raft.log.applied  # of the last comparison of whole states that was acted on
         self._flush_at = FOREVER
         self._resend_at = FOREVER
         self.next_due = FOREVER

@@ -2,6 +2,7 @@
 
 import enum
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from rayraft.machine.checks.results import Checksum, ResultChain
 from rayraft.raft.leader import LeaderRole
@@ -21,6 +22,7 @@ class Finding(enum.Enum):
     TOLERATED = enum.auto()  # the results differ, but no node has better ones, and the difference is allowed
 
 
+@dataclass(eq=False, repr=False)
 class Takeover:
     """Finds the latest checksum that a majority of the nodes know of, as the first phase of Paxos does.
 
@@ -29,25 +31,16 @@ class Takeover:
     the `ReplayCheck` decides whether this one may serve.
     """
 
-    def __init__(
-        self,
-        raft: Raft,
-        leading: LeaderRole,
-        chain: ResultChain,
-        acceptor: Acceptor,
-        health: StateHealth,
-        replay_check: ReplayCheck,
-        halt: Callable[[HaltReason, int], None],
-        send: Send,
-    ) -> None:
-        self._raft = raft
-        self._leading = leading
-        self._chain = chain
-        self._acceptor = acceptor
-        self._health = health
-        self._replay_check = replay_check
-        self._halt = halt
-        self._send = send
+    _raft: Raft
+    _leading: LeaderRole
+    _chain: ResultChain
+    _acceptor: Acceptor
+    _health: StateHealth
+    _replay_check: ReplayCheck
+    _halt: Callable[[HaltReason, int], None]
+    _send: Send
+
+    def __post_init__(self) -> None:
         self._asked: Checksum | None = None
         self.answers: dict[NodeId, Answer] = {}
         self.next_due = FOREVER

@@ -70,6 +70,7 @@ class DigestComparison:
     last_report_sent: tuple[NodeId, float] | None = None  # the leader that this node last sent its digest to, and when
 
 
+@dataclass(eq=False, repr=False)
 class DivergenceCheck:
     """Detects diverged replicas by comparing this node's state digest with those of the other nodes.
 
@@ -87,49 +88,30 @@ class DivergenceCheck:
        user's object applies no new entry, and so a leader does not serve, before that.
     """
 
-    def __init__(
-        self,
-        config: ReplicaConfig,
-        raft: Raft,
-        digests: StateDigests,
-        results: ResultChain,
-        queries: QueryTarget,
-        store: LogStore,
-        snapshots: SnapshotStore,
-        digester: StateReader | InlineReader,
-        health: StateHealth,
-        replay_check: ReplayCheck,
-        pause: ApplyPause,
-        counters: Counters,
-        send: Callable[[list[AnyMessage]], None],
-        halt: Callable[[HaltReason, int], None],
-        on_divergence: Callable[[Evidence], None] | None,
-    ) -> None:
-        """Start from the stored snapshot, which counts as verified.
+    _config: ReplicaConfig
+    _raft: Raft
+    _digests: StateDigests
+    _results: ResultChain
+    _queries: QueryTarget
+    _store: LogStore
+    _snapshots: SnapshotStore
+    digester: StateReader | InlineReader
+    _health: StateHealth
+    _replay_check: ReplayCheck
+    _apply_pause: ApplyPause
+    _counters: Counters
+    _send: Callable[[list[AnyMessage]], None]
+    _halt: Callable[[HaltReason, int], None]  # stops this node from serving until its state is rebuilt
+    _on_divergence: Callable[[Evidence], None] | None  # searches a state and the entries after it for the cause
 
-        ``halt`` stops this node from serving until its state is rebuilt. ``on_divergence`` gets a state and the entries
-        after it, to search them for the cause of a mismatch.
-        """
-        self._raft = raft
-        self._digests = digests
-        self._results = results
-        self._queries = queries
-        self._store = store
-        self._snapshots = snapshots
-        self._health = health
-        self._replay_check = replay_check
-        self._apply_pause = pause
-        self._counters = counters
-        self._send = send
-        self._halt = halt
-        self.digester = digester
+    def __post_init__(self) -> None:
+        """Start from the stored snapshot, which counts as verified."""
         self._digested_index = 0  # the digest point that ``digester`` works on
-        self._on_divergence = on_divergence
-        self._interval_entries = config.digest_entries  # entries between digest points; 0 disables them
-        snapshot_index = store.snapshot().index
+        self._interval_entries = self._config.digest_entries  # entries between digest points; 0 disables them
+        snapshot_index = self._store.snapshot().index
         self._last_digest_seconds = 0.0  # duration of this node's last digest as the leader, in seconds
         self._paused_for_last_digest = False  # whether this node paused for its last digest
-        self._comparison = DigestComparison(snapshot_index, raft.now)
+        self._comparison = DigestComparison(snapshot_index, self._raft.now)
         self._last_proposed_digest_entry = (0, 0)  # (term, index) of the last DIGEST entry that this node proposed
         self.last_decided_index = snapshot_index  # digest points up to this index have a verdict
         self.staggers = True  # whether the nodes take turns to compute their digests
@@ -339,13 +321,10 @@ class DivergenceCheck:
         majority_digest = verdict.majority_digest()
         distinct_digests = set(verdict.digests.values())
         suspects = verdict.suspects() if len(distinct_digests) > 1 else ()
-        is_outvoted = False
-        if own_digest is not None and majority_digest is not None and own_digest != majority_digest:
-            is_outvoted = True
-            if index <= self._replay_check.stored_index and not self._refuse_replay(own_digest, majority_digest):
+        if own_digest is not None and majority_digest is not None and own_digest != majority_digest:  # outvoted
+            is_replayed = index <= self._replay_check.stored_index
+            if is_replayed and not self._refuse_replay(own_digest, majority_digest):
                 return
-
-        if is_outvoted:
             self._health.divergence = Divergence(verdict.index, tuple(sorted({*suspects, node})), by_majority=True)
             self._halt(HaltReason.REFUSED if self._health.replay_refusal else HaltReason.DIVERGED, index)
             self._investigate_divergence(self._health.divergence)

@@ -5,6 +5,7 @@ the node still votes, acknowledges entries and, if necessary, leads. It does not
 """
 
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from rayraft.raft.raft import Raft
 from rayraft.raft.types import NO_NODE, AnyMessage, SnapshotRequest
@@ -16,6 +17,7 @@ from rayraft.replica.snapshots.compaction import Compaction
 STUCK_LEADER_WAIT_ELECTION_TIMEOUTS = 3
 
 
+@dataclass(eq=False, repr=False)
 class HaltedNodeRecovery:
     """Rebuilds the state of a halted node, which stopped serving because its state is incorrect or stuck.
 
@@ -26,16 +28,11 @@ class HaltedNodeRecovery:
     3. The snapshot is durable and recorded before the state is replaced, so a restart begins from it too.
     """
 
-    def __init__(
-        self,
-        raft: Raft,
-        health: StateHealth,
-        applier: EntryApplier,
-        compaction: Compaction,
-        send: Callable[[list[AnyMessage]], None],
-    ) -> None:
-        self._raft, self._health, self._send = raft, health, send
-        self._applier, self._compaction = applier, compaction
+    _raft: Raft
+    _health: StateHealth
+    _applier: EntryApplier
+    _compaction: Compaction
+    _send: Callable[[list[AnyMessage]], None]
 
     def advance(self, halt: Halt) -> bool:
         """Make progress on the recovery. Return whether the state has caught up with the log."""
@@ -56,10 +53,8 @@ class HaltedNodeRecovery:
     def _request_snapshot(self, halt: Halt) -> None:
         """Request a snapshot from the leader, at most once per election timeout."""
         raft = self._raft
-        if raft.now - halt.snapshot_requested_at >= raft.config.election_timeout and raft.leader not in (
-            NO_NODE,
-            raft.id,
-        ):
+        is_due = raft.now - halt.snapshot_requested_at >= raft.config.election_timeout
+        if is_due and raft.leader not in (NO_NODE, raft.id):
             halt.snapshot_requested_at = raft.now
             self._send([SnapshotRequest(raft.term, raft.id, raft.leader, halt.index)])
 

@@ -1,6 +1,7 @@
 """What a node does about a query that has changed the object (`rayraft.machine.checks.query_check`)."""
 
 from collections.abc import Callable
+from dataclasses import dataclass
 
 import msgspec
 
@@ -16,22 +17,17 @@ WRITERS_EXTENSION = "writers"
 REPEAT_SECONDS = 1.0
 
 
+@dataclass(eq=False, repr=False)
 class WriterRecorder:
     """Has the leader log the writers that this node has found, so that no other node has to undo their changes."""
 
-    def __init__(
-        self,
-        raft: Raft,
-        check: QueryCheck,
-        proposer: Proposer,
-        log_time: LogTime,
-        send: Callable[[list[AnyMessage]], None],
-    ) -> None:
-        self._raft = raft
-        self._check = check
-        self._proposer = proposer
-        self._log_time = log_time
-        self._send = send
+    _raft: Raft
+    _check: QueryCheck
+    _proposer: Proposer
+    _log_time: LogTime
+    _send: Callable[[list[AnyMessage]], None]
+
+    def __post_init__(self) -> None:
         self._last_report: list[tuple[int, str]] = []
         self._repeat_at = 0.0
 

@@ -3,6 +3,7 @@
 import logging
 from collections import deque
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import BinaryIO
 
 import rayraft.replica.snapshots.compaction_policy as policy
@@ -33,6 +34,7 @@ log = logging.getLogger("rayraft")
 LARGE_SNAPSHOT_BYTES = 8 << 20  # bytes; at this size, freeing the old state first is worth a full garbage collection
 
 
+@dataclass(eq=False, repr=False)
 class Compaction:
     """Manages the snapshots at the start of a node's log, both its own and those received from other nodes.
 
@@ -60,47 +62,31 @@ class Compaction:
        the loaded copy, as its replay would. It applies nothing while it saves such a state.
     """
 
-    def __init__(
-        self,
-        config: ReplicaConfig,
-        raft: Raft,
-        machine: Reloadable,
-        instance: Instance,
-        observer: CommandObserver,
-        archive: ArchiveState,
-        store: LogStore,
-        snapshots: SnapshotStore,
-        snapshotter: Snapshotter,
-        health: StateHealth,
-        pause: ApplyPause,
-        applier: EntryApplier,
-        divergence_check: DivergenceCheck,
-        sender: SnapshotSender,
-        admission: Admission,
-        counters: Counters,
-        disk: DiskState | None = None,
-    ) -> None:
-        self._config = config
-        self._raft = raft
-        self._machine = machine
-        self._instance = instance
-        self._observer = observer
-        self._archive = archive
-        self._disk = disk
-        self._store = store
-        self._snapshots = snapshots
-        self._snapshotter = snapshotter
-        self._health = health
-        self._apply_pause = pause
-        self._applier = applier
-        self._divergence_check = divergence_check
-        self._snapshot_sender = sender
-        self._admission = admission
-        self._counters = counters
-        self._interval = policy.first_interval(config, raft.id, raft.configuration.members(), store.snapshot().index)
+    _config: ReplicaConfig
+    _raft: Raft
+    _machine: Reloadable
+    _instance: Instance
+    _observer: CommandObserver
+    _archive: ArchiveState
+    _store: LogStore
+    _snapshots: SnapshotStore
+    _snapshotter: Snapshotter
+    _health: StateHealth
+    _apply_pause: ApplyPause
+    _applier: EntryApplier
+    _divergence_check: DivergenceCheck
+    _snapshot_sender: SnapshotSender
+    _admission: Admission
+    _counters: Counters
+    _disk: DiskState | None
+
+    def __post_init__(self) -> None:
+        self._interval = policy.first_interval(
+            self._config, self._raft.id, self._raft.configuration.members(), self._store.snapshot().index
+        )
         # The log size between consecutive snapshots, by the index of the later one; only for snapshots with files.
         self._interval_bytes: dict[int, int] = {}
-        self._recent_entry_sizes = deque[int](maxlen=config.snapshot_trailing)  # of applied entries, in log order
+        self._recent_entry_sizes = deque[int](maxlen=self._config.snapshot_trailing)  # of applied entries, in log order
         self._snapshot_began_at = 0.0
         self._last_snapshot_seconds = 0.0  # how long the last snapshot took to save
         self._snapshot_requested = False

@@ -1,6 +1,7 @@
 """Snapshot exchange between nodes (§7): when the leader sends one, and how a follower handles it."""
 
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from rayraft.errors import DiskFull
 from rayraft.raft.raft import Raft
@@ -13,24 +14,21 @@ from rayraft.replica.status import Counters
 from rayraft.storage.protocol import LogStore, SnapshotStore
 
 
+@dataclass(eq=False, repr=False)
 class SnapshotExchange:
     """Connects the chunked transfers of `rayraft.replica.snapshots.transfer` to the core, the log and the state."""
 
-    def __init__(
-        self,
-        raft: Raft,
-        sender: SnapshotSender,
-        compaction: Compaction,
-        store: LogStore,
-        snapshots: SnapshotStore,
-        health: StateHealth,
-        counters: Counters,
-        send: Callable[[list[AnyMessage]], None],
-    ) -> None:
-        self._raft, self._sender, self._compaction = raft, sender, compaction
-        self._store, self._snapshots = store, snapshots
-        self._receiver = SnapshotReceiver(snapshots)
-        self._health, self._counters, self._send = health, counters, send
+    _raft: Raft
+    _sender: SnapshotSender
+    _compaction: Compaction
+    _store: LogStore
+    _snapshots: SnapshotStore
+    _health: StateHealth
+    _counters: Counters
+    _send: Callable[[list[AnyMessage]], None]
+
+    def __post_init__(self) -> None:
+        self._receiver = SnapshotReceiver(self._snapshots)
         self._last_witness_snapshot: SnapshotMeta | None = None  # the last snapshot received without data
 
     # --- leader -------------------------------------------------------------------------------------------------------
@@ -94,24 +92,27 @@ class SnapshotExchange:
         self._send([SnapshotRequest(raft.term, raft.id, raft.leader, index)])
 
     def on_chunk(self, message: InstallSnapshot) -> None:
-        halted, compaction = self._health.halted, self._compaction
-        needed = halted is not None and halted.can_rebuild_from(message.snapshot)
+        """Store a chunk and acknowledge it. Once the snapshot is whole, pass it on to whatever waits for it."""
+        halted = self._health.halted
+        is_needed = halted is not None and halted.can_rebuild_from(message.snapshot)
         is_wanted = halted is None and 0 < self._health.wanted_snapshot <= message.snapshot.index
-        known = message.snapshot.index <= self._raft.log.commit and not (needed or is_wanted)
-        held, whole = message.total, message.snapshot if known else None
-        if whole is None and message.total == 0:  # sent only to witnesses, which may not know their role yet
+        held_bytes = message.total
+        whole: SnapshotMeta | None = None
+        if message.snapshot.index <= self._raft.log.commit and not (is_needed or is_wanted):
+            whole = message.snapshot  # the log covers it, so the leader need not send the rest
+        elif message.total == 0:  # sent only to witnesses, which may not know their role yet
             self._last_witness_snapshot = whole = message.snapshot
-        if message.term >= self._raft.term and whole is None:
+        elif message.term >= self._raft.term:
             try:
-                held, whole = self._receiver.receive(message)
+                held_bytes, whole = self._receiver.receive(message)
             except DiskFull as error:  # the log has priority; the leader resends an unacknowledged chunk later
-                compaction.last_snapshot_error = (
+                self._compaction.last_snapshot_error = (
                     f"the snapshot at index {message.snapshot.index} cannot be received: {error}"
                 )
                 return
-        self._raft.snapshot_chunk_received(message, held)
+        self._raft.snapshot_chunk_received(message, held_bytes)
         if whole is not None:
-            if needed and halted is not None:
+            if is_needed and halted is not None:
                 halted.rebuild_snapshot = whole
             elif is_wanted:  # the state is replaced as that of a diverged node is, normally within this turn
                 index = whole.index

@@ -171,7 +171,7 @@ class PlannedSnapshots:
         if index != self._seen_command_index:
             self._seen_command_index = index
             self._idle_at = max(now + delay, self._last_idle_at + IDLE_SNAPSHOT_INTERVAL_SECONDS)
-        due = self._idle_at + LEADER_LAG_SECONDS * self._raft.is_leader
+        due = self._idle_at + LEADER_LAG_SECONDS if self._raft.is_leader else self._idle_at
         self.next_deadline = max(due, self.next_tick) if now < due else FOREVER
         if now < due or not self._raft.leader or compaction.is_saving_snapshot or compaction.is_snapshot_in_use:
             return
