@@ -4,9 +4,8 @@ import hashlib
 from types import MethodType
 from typing import Any
 
-import cloudpickle
-
 from rayraft.machine.pickling import cloudpickle_private
+from rayraft.machine.pickling.by_value import dumps_without_source
 from rayraft.machine.pickling.external_objects import Foreign
 
 _ACTOR_HANDLE_MARKER = b"_deserialization_helper"  # appears in Ray's own pickle of an actor handle
@@ -24,7 +23,7 @@ def _bind_method(function: Any, owner: Any) -> Any:
 
     def close(state: Any, *rest: Any) -> Foreign:
         key = hashlib.blake2b(state if isinstance(state, bytes) else repr(state).encode(), digest_size=16).digest()
-        return Foreign("ActorHandle", key, cloudpickle.dumps(_PickledCall(method, (state, *rest)), 5))
+        return Foreign("ActorHandle", key, dumps_without_source(_PickledCall(method, (state, *rest))))
 
     return close
 

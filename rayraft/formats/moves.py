@@ -11,13 +11,12 @@ from itertools import chain, islice
 from typing import Any, Final
 from zlib import crc32
 
-import cloudpickle
-
 from rayraft.errors import BadCall
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.api.services import Services
 from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.disk.disk_dict import DiskDict, keys_across_commands
+from rayraft.machine.pickling.by_value import dumps_without_source
 from rayraft.machine.pickling.unpickling import loads_call
 from rayraft.machine.sharding.by_key import check_reshardable, partitioned_attributes
 from rayraft.machine.sharding.routes import slot_for_key
@@ -68,7 +67,7 @@ def export_slots(services: Services, obj: Any, move: int, slots: list[int]) -> b
     keys = _existing_keys(obj, shard.index.pop_slots(slots))
     part = _extract_keys(obj, keys)
     try:
-        packed: bytes = cloudpickle.dumps((keys, part, services.fences.tokens()))
+        packed: bytes = dumps_without_source((keys, part, services.fences.tokens()))
     except Exception as error:
         _insert_keys(obj, part)
         shard.index = None

@@ -17,7 +17,7 @@ import operator
 import pickle
 import struct
 import threading
-from collections import ChainMap, deque
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import lru_cache, partial
@@ -25,7 +25,6 @@ from itertools import islice
 from operator import length_hint
 from typing import Any, ClassVar, NamedTuple, cast
 
-import cloudpickle
 import msgspec
 
 from rayraft import errors
@@ -54,13 +53,12 @@ from rayraft.machine.pickling.arguments import (
     serialization_error,
 )
 from rayraft.machine.pickling.buffer_streams import Part, PartList
-from rayraft.machine.pickling.by_value import reduce_with_slots
+from rayraft.machine.pickling.by_value import DispatchTable, SourcePickler, dumps_with_source, reduce_with_slots
 from rayraft.machine.pickling.bytecode import guarded_loads
 from rayraft.machine.pickling.fidelity.fallback import without_fallback
 from rayraft.machine.pickling.fidelity.subclasses import error_reducer
 from rayraft.machine.pickling.locks import reduce_lock
 from rayraft.machine.pickling.portable import find_code, first_string, is_stub, load_with_stubs
-from rayraft.machine.pickling.stored_source import SourcePickler, dumps_with_source
 from rayraft.machine.pickling.unpickling import loads_call, loads_own_state, loads_result
 from rayraft.machine.pickling.yielding_reader import gil_yielding_stream
 from rayraft.machine.sealed import PickleOutline, Sealed, stub_for_class
@@ -504,11 +502,8 @@ class ResultPickler(CallPickler):
     """Pickles `Sealed` values so that the client's unpickler unseals them."""
 
     stamps_classes = False
-    dispatch_table: ClassVar = ChainMap[type, Any](
-        {Sealed: lambda sealed: (pickle.loads, (sealed.data,))},
-        *cloudpickle.Pickler.dispatch_table.maps,
-        dict.fromkeys([threading.Lock, type(threading.RLock())], _reduce_lock_in_query),
-    )
+    dispatch_table: ClassVar = DispatchTable.of({Sealed: lambda sealed: (pickle.loads, (sealed.data,))})
+    dispatch_table.maps.append(dict.fromkeys([threading.Lock, type(threading.RLock())], _reduce_lock_in_query))
 
     def reducer_override(self, obj: Any) -> Any:
         """Also handle instances of a script's classes with slots. NotImplemented selects ordinary pickling."""

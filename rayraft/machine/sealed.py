@@ -11,13 +11,12 @@ from functools import lru_cache
 from pathlib import PurePosixPath, PureWindowsPath
 from typing import Any
 
-import cloudpickle
-
 from rayraft.errors import ClassNotLoadable
 from rayraft.formats.stored_names import OLDER_WORKER_SCRIPT, stored_name
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.hashing.digest import digest_of, register_bytes_wrapper
+from rayraft.machine.pickling.by_value import dumps_without_source
 from rayraft.machine.wire.requests import COMPARISON_RULES, RECOVERY_RULES
 
 # Standard library types, which every node has. They compare and add exactly as they do on the client.
@@ -217,7 +216,7 @@ def _comparable_form(value: Any, replacements: Mapping[ModuleAndName, Any]) -> A
     Values stored by a version without `Sealed` are live objects.
     """
     try:
-        data = value.data if type(value) is Sealed else cloudpickle.dumps(value, 5)
+        data = value.data if type(value) is Sealed else dumps_without_source(value)
         return _OutlineUnpickler(data, replacements).load()
     except Exception:  # equal only to identical bytes
         return value

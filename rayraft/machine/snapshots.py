@@ -9,8 +9,6 @@ import os
 from collections.abc import Callable
 from typing import Any, BinaryIO
 
-import cloudpickle
-
 from rayraft.errors import BadConfiguration, ClassNotLoadable, RayraftError, StorageError
 from rayraft.machine.api.services import WithServices
 from rayraft.machine.api.timers import WithTimers
@@ -27,6 +25,7 @@ from rayraft.machine.code.unsaved_items import describe_unsaved
 from rayraft.machine.disk.rows import SavedRows
 from rayraft.machine.disk.tables import loading_state
 from rayraft.machine.instance import NOT_UPGRADED, Instance
+from rayraft.machine.pickling.by_value import ExtendedPickler
 from rayraft.machine.pickling.fidelity.identity import Owner
 from rayraft.machine.pickling.fidelity.losses import Losses, describe_losses, describe_omissions
 from rayraft.machine.pickling.recursion import (
@@ -76,7 +75,7 @@ class Snapshots:
         if instance.rows.in_use:
             dump(instance.rows.saved(), stream)
         if instance.version:
-            cloudpickle.dump(instance.last_upgrade, stream)
+            ExtendedPickler(stream).dump(instance.last_upgrade)
         try:
             state, class_attributes = object_state(instance.obj), instance.changed_variables()
             saved = WithClassState(class_attributes, state) if class_attributes else state

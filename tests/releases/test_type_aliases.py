@@ -1,7 +1,6 @@
 """A stored ``type`` alias of a script keeps its name, its parameters and its value."""
 
 import pickle
-import sys
 from pathlib import Path
 
 import pytest
@@ -9,7 +8,6 @@ import pytest
 from tests.releases.type_aliases import FILE
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="it needs the syntax of Python 3.12")
 @pytest.mark.parametrize("path", sorted(Path(__file__).parent.glob(f"*/{FILE}")), ids=lambda path: path.parent.name)
 def test_stored_alias_is_restored(path: Path) -> None:
     tree = pickle.loads(path.read_bytes())

@@ -4,9 +4,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-import cloudpickle
-
-import rayraft.machine.pickling.by_value  # noqa: F401  (it teaches cloudpickle about aliases)
+from rayraft.machine.pickling.by_value import dumps_without_source
 
 FILE = "type-alias.pickle"
 
@@ -15,4 +13,4 @@ if __name__ == "__main__":
     exec("type Tree[T] = T | list[Tree[T]]", script)
     folder = Path(__file__).with_name(sys.argv[1])
     folder.mkdir(exist_ok=True)
-    (folder / FILE).write_bytes(cloudpickle.dumps(script["Tree"]))
+    (folder / FILE).write_bytes(dumps_without_source(script["Tree"]))

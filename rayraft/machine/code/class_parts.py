@@ -32,6 +32,7 @@ from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.arguments import PLAIN_TYPES, is_flat_container
 from rayraft.machine.pickling.by_value import pickle_with_visitor
 from rayraft.machine.pickling.fidelity.constants import is_compared_by_identity, is_sentinel
+from rayraft.machine.pickling.type_hints import reduce_class_by_value
 
 # Holds the definition of a class that a group has stored. `isinstance` with a Protocol ignores names with this prefix.
 DEFINITION_ATTRIBUTE = "_abc_rayraft_definition_"
@@ -49,7 +50,7 @@ class PickledClass(NamedTuple):
 
 
 def as_pickled(cls: type) -> PickledClass:
-    _, _, (attributes, _), *_ = cloudpickle_private.dynamic_class_reduce(cls)
+    _, _, (attributes, _), *_ = reduce_class_by_value(cls)
     return PickledClass(cls, attributes)
 
 

@@ -11,9 +11,8 @@ from typing import Any, NamedTuple
 
 from rayraft.machine.code.variables import Variable, check_iterator
 from rayraft.machine.hashing.content import content_digest
-from rayraft.machine.pickling.by_value import pickle_with_visitor
+from rayraft.machine.pickling.by_value import dumps_with_source, pickle_with_visitor
 from rayraft.machine.pickling.bytecode import guarded_loads
-from rayraft.machine.pickling.stored_source import dumps_with_source
 
 type ClassAttributeKey = tuple[str, str]  # (defining class, attribute name)
 _MAX_COPY_BYTES = 1 << 20  # a copy of the original value is kept in memory up to this pickled size

@@ -21,11 +21,10 @@ from itertools import chain, compress
 from typing import Any, NamedTuple
 from uuid import UUID
 
-import cloudpickle
-
 from rayraft.machine.code.layout import slots_of
 from rayraft.machine.code.migration import MIGRATE_HOOK
 from rayraft.machine.disk.references import reachable_parts
+from rayraft.machine.pickling.by_value import ExtendedPickler
 from rayraft.machine.pickling.fidelity.losses import Losses
 from rayraft.machine.pickling.fidelity.reducer import has_state_reducer, state_reducer
 from rayraft.machine.pickling.fidelity.subclasses import PICKLING_HOOKS
@@ -173,7 +172,7 @@ def _is_worthwhile(chosen: Iterable[Parts]) -> bool:
 
 def _changeable_ids(state: dict[str, Any], owner: Any, variables: list[Any]) -> set[int]:
     """Return the IDs of the parts of ``variables``, and of all that a pickle of ``state`` includes."""
-    pickler = cloudpickle.Pickler(io.BytesIO(), PICKLE_PROTOCOL)
+    pickler = ExtendedPickler(io.BytesIO(), PICKLE_PROTOCOL)
     pickler.reducer_override = state_reducer([owner], lambda visit: lambda buffer: False, Losses())
     with dumping_state():
         pickler.dump(state)

@@ -20,12 +20,12 @@ import google_crc32c
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.code.modules import MAIN_MODULE, SITE_DIRECTORIES
 from rayraft.machine.hashing.content import content_digest
+from rayraft.machine.pickling.by_value import SourcePickler
 from rayraft.machine.pickling.bytecode import CLOUDPICKLE_MARKER, GuardedUnpickler
 from rayraft.machine.pickling.fidelity.fallback import load_with_fallback
 from rayraft.machine.pickling.fidelity.subclasses import subclass_reducer
 from rayraft.machine.pickling.locks import reduce_lock
 from rayraft.machine.pickling.recursion import PICKLE_PROTOCOL
-from rayraft.machine.pickling.stored_source import SourcePickler
 from rayraft.machine.sealed import Sealed
 from rayraft.machine.wire.requests import ACTOR_RULES, FALLBACK_RULES
 from rayraft.util.plain_trees import plain_tree

@@ -13,11 +13,10 @@ from itertools import islice
 from types import BuiltinFunctionType, FunctionType
 from typing import Any, NamedTuple
 
-import cloudpickle
-
 from rayraft.formats.stored_names import hashed_name
 from rayraft.machine.hashing.enums import is_default_pickled_enum
 from rayraft.machine.hashing.graph import DIGEST_SIZE, Graph, Vertex
+from rayraft.machine.pickling.by_value import dumps_without_source
 from rayraft.machine.pickling.recursion import with_deep_stack
 from rayraft.machine.pickling.state import cached_property_names
 
@@ -252,7 +251,7 @@ def _hash_object(hasher: Any, value: Any, walk: Walk) -> None:
     try:
         reduced = (type(value), (value._value_,)) if is_default_pickled_enum(value) else reduce_without_copy(value)
     except Exception:
-        hasher.update(cloudpickle.dumps(value))
+        hasher.update(dumps_without_source(value))
         return
     if isinstance(reduced, str):
         hasher.update(reduced.encode())

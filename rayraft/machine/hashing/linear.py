@@ -18,7 +18,6 @@ from itertools import batched, chain, compress, islice
 from operator import itemgetter
 from typing import Any, NamedTuple
 
-import cloudpickle
 from xxhash import xxh3_128_digest
 
 from rayraft.formats.stored_names import hashed_name
@@ -34,6 +33,7 @@ from rayraft.machine.hashing.digest import (
 )
 from rayraft.machine.hashing.graph import Edges, partition
 from rayraft.machine.hashing.images import ImageFinder, may_make_image
+from rayraft.machine.pickling.by_value import dumps_without_source
 from rayraft.machine.pickling.locks import is_lock_class
 from rayraft.machine.pickling.state import cached_property_names
 from rayraft.util.plain_trees import plain_bytes
@@ -215,7 +215,7 @@ class _Graph:
         except MemoryError, RecursionError:  # these say nothing about the object
             raise
         except Exception:
-            return (cloudpickle.dumps(value),)
+            return (dumps_without_source(value),)
         if isinstance(reduced, str):
             return (reduced,)
         arguments, state, items, pairs = (*reduced, None, None, None)[1:5]

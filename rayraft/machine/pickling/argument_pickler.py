@@ -30,7 +30,8 @@ from rayraft.machine.pickling.arguments import (
 from rayraft.machine.pickling.buffer_streams import PartList
 from rayraft.machine.pickling.class_prefix import make_prefix, prefix_of
 from rayraft.machine.pickling.fidelity.constants import is_compared_by_identity, is_sentinel
-from rayraft.machine.pickling.watch import PickleWatch, is_class_by_value
+from rayraft.machine.pickling.type_hints import is_class_by_value
+from rayraft.machine.pickling.watch import PickleWatch
 from rayraft.machine.sealed import Sealed
 from rayraft.util.main_module import rename_script
 

@@ -1,17 +1,12 @@
 """Pickle call arguments, seal those that nodes never read, and reject those that cannot be stored."""
 
-import io
-from collections import ChainMap
 from collections.abc import Callable, Mapping
 from numbers import Integral
 from typing import Any, ClassVar
 
-import cloudpickle
-
 from rayraft.errors import BadCall
-from rayraft.machine.pickling.by_value import FUNCTOOLS_REDUCERS
+from rayraft.machine.pickling.by_value import DispatchTable, SourcePickler, dumps_with_source
 from rayraft.machine.pickling.external_objects import ForeignClass, foreign_reducer
-from rayraft.machine.pickling.stored_source import SourcePickler
 from rayraft.machine.sealed import Sealed
 from rayraft.util.lazy import load_if_ray_is_imported
 from rayraft.util.plain_trees import PLAIN_TYPES as PLAIN_TYPES
@@ -56,9 +51,7 @@ def sealed_arguments(cls: type) -> SealedArguments:
 
 
 def pickle_value(value: Any) -> bytes:
-    stream = io.BytesIO()
-    ValuePickler(stream, PICKLE_PROTOCOL).dump(value)
-    return stream.getvalue()
+    return dumps_with_source(value, ValuePickler)
 
 
 def seal_argument(
@@ -99,7 +92,7 @@ def reduce_to_plain_scalar(value: Any) -> Any:
     return (float, (float(value),)) if isinstance(value, float) else NotImplemented
 
 
-class _Reducers(ChainMap[type, Any]):
+class _Reducers(DispatchTable):
     """A dispatch table that loads the rules for Ray's types before it reports one of them as missing."""
 
     def __missing__(self, kind: type) -> Any:
@@ -112,9 +105,7 @@ class _Reducers(ChainMap[type, Any]):
 class ValuePickler(SourcePickler):
     """Pickles call arguments. Classes from ``__main__`` go by value, since other processes cannot import them."""
 
-    dispatch_table: ClassVar[ChainMap[type, Any]] = _Reducers(
-        {**FUNCTOOLS_REDUCERS}, *cloudpickle.Pickler.dispatch_table.maps
-    )
+    dispatch_table: ClassVar = _Reducers.of({})
 
 
 def reject_argument_type(kind: type, reason: str) -> None:

@@ -1,25 +1,31 @@
-"""Pickle classes from a script or notebook by value.
+"""rayraft's picklers, which extend that of cloudpickle, and their means to pickle a script's classes by value.
 
-Importing this module registers `lru_cache` wrappers, which are otherwise pickled by name, with cloudpickle (but not
-pickle). It also installs `type_hints` and `iterators`.
+cloudpickle itself stays as it is. Importing this module makes the common iterators picklable (`iterators`).
 """
 
 import io
 import sys
 import types
 import uuid
+from collections import ChainMap
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import lru_cache, partialmethod
 from operator import getitem
-from typing import Any
+from typing import Any, ClassVar
 
 import cloudpickle
 
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.iterators import restore_itertools_pickling
-from rayraft.machine.pickling.stored_source import SourcePickler
-from rayraft.machine.pickling.type_hints import is_importable, register_type_hints
+from rayraft.machine.pickling.stored_source import WithSource
+from rayraft.machine.pickling.type_hints import (
+    TYPE_HINT_REDUCERS,
+    is_importable,
+    reduce_class,
+    reduce_class_by_value,
+    with_evaluated_annotations,
+)
 from rayraft.machine.user_class import without_ray_remote
 from rayraft.util.locks import new_rlock
 
@@ -48,11 +54,57 @@ FUNCTOOLS_REDUCERS: dict[type, Any] = {
     type(lru_cache(_reduce_lru_cache)): _reduce_lru_cache,
     partialmethod: _reduce_partialmethod,
 }
-cloudpickle.Pickler.dispatch_table.update(FUNCTOOLS_REDUCERS)
+_REDUCERS = FUNCTOOLS_REDUCERS | TYPE_HINT_REDUCERS
 if sys.version_info >= (3, 15):
-    cloudpickle.Pickler.dispatch_table[types.LazyImportType] = _reduce_lazy_import
-register_type_hints()
+    _REDUCERS[types.LazyImportType] = _reduce_lazy_import
 restore_itertools_pickling()
+
+
+class DispatchTable(ChainMap[type, Any]):
+    """The reducers of a pickler: ``own``, those of this module, and then those of cloudpickle and `copyreg`."""
+
+    @classmethod
+    def of(cls, own: dict[type, Any]) -> DispatchTable:
+        return cls(_REDUCERS | own, *cloudpickle.Pickler.dispatch_table.maps)
+
+    def __getitem__(self, kind: type) -> Any:
+        """A pickler asks for the class of every instance. The inherited method would catch an error for each map."""
+        for reducers in self.maps:
+            if kind in reducers:
+                return reducers[kind]
+        return self.__missing__(kind)
+
+
+class ExtendedPickler(cloudpickle.Pickler):  # type: ignore[misc]
+    """Also pickles type hints (`type_hints`), cached functions, partial methods and lazy imports by value."""
+
+    dispatch_table: ClassVar = DispatchTable.of({})
+
+    def reducer_override(self, obj: Any) -> Any:
+        if issubclass(type(obj), type):
+            return reduce_class(obj)
+        if not isinstance(obj, types.FunctionType) or cloudpickle_private.should_pickle_by_reference(obj):
+            return NotImplemented
+        try:
+            return self._dynamic_function_reduce(obj)
+        except Exception:
+            if getattr(obj, "__annotate__", None) is None:
+                raise
+        return self._dynamic_function_reduce(with_evaluated_annotations(obj))
+
+
+class SourcePickler(WithSource, ExtendedPickler):
+    """Also stores the source of functions (`stored_source`), so that another version of Python can load them."""
+
+
+def dumps_with_source(value: Any, pickler: type[ExtendedPickler] = SourcePickler) -> bytes:
+    stream = io.BytesIO()
+    pickler(stream, 5).dump(value)
+    return stream.getvalue()
+
+
+def dumps_without_source(value: Any) -> bytes:
+    return dumps_with_source(value, ExtendedPickler)
 
 
 _cloudpickle_registry_lock = new_rlock()  # cloudpickle's registry of by-value modules is global
@@ -83,7 +135,7 @@ def class_copier() -> Callable[[Any], tuple[Any, ...] | None]:
     def visit(obj: Any) -> tuple[Any, ...] | None:
         if not isinstance(obj, type) or obj.__module__ != "__main__":
             return None
-        make, (*arguments, class_id, extra), *rest = cloudpickle_private.dynamic_class_reduce(obj)
+        make, (*arguments, class_id, extra), *rest = reduce_class_by_value(obj)
         return make, (*arguments, f"{class_id}.{salt}", extra), *rest
 
     return visit
@@ -117,6 +169,4 @@ def pickle_with_visitor(value: Any, visit: Callable[[Any], tuple[Any, ...] | Non
                 return getitem, ((plain,), 0)
             return visit(obj) or super().reducer_override(obj)
 
-    stream = io.BytesIO()
-    Pickler(stream, 5).dump(value)
-    return stream.getvalue()
+    return dumps_with_source(value, Pickler)

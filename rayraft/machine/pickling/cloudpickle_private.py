@@ -3,13 +3,12 @@
 Stored pickles also name these functions, so the unpicklers that intercept them match those names.
 """
 
-from collections.abc import Callable
-from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from cloudpickle import cloudpickle
 
 builtin_type: Final = cloudpickle._builtin_type
+class_reduce: Final = cloudpickle._class_reduce
 class_setstate: Final = cloudpickle._class_setstate
 code_reduce: Final = cloudpickle._code_reduce
 dynamic_class_reduce: Final = cloudpickle._dynamic_class_reduce
@@ -20,14 +19,11 @@ get_cell_contents: Final = cloudpickle._get_cell_contents
 lookup_module_and_name: Final = cloudpickle._lookup_module_and_qualname
 make_skeleton_class: Final = cloudpickle._make_skeleton_class
 make_skeleton_enum: Final = cloudpickle._make_skeleton_enum
+make_typevar: Final = cloudpickle._make_typevar
 should_pickle_by_reference: Final = cloudpickle._should_pickle_by_reference
 subimport: Final = cloudpickle.subimport
 tracker_id: Final = cloudpickle._get_or_create_tracker_id
-
-
-def wrap_helper(name: str, wrapper: Callable[..., Any]) -> None:
-    """Make all picklers call ``wrapper(original, ...)`` in place of a function that no pickle names."""
-    setattr(cloudpickle, name, partial(wrapper, getattr(cloudpickle, name)))
+typevar_reduce: Final = cloudpickle._typevar_reduce
 
 
 def tracked_class(class_id: str) -> type | None:

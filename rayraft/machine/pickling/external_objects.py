@@ -6,10 +6,9 @@ Nodes keep them pickled, so that neither commands nor snapshots depend on that s
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-import cloudpickle
-
 from rayraft.errors import Unreadable
 from rayraft.formats.stored_names import pickled_under_stored_name
+from rayraft.machine.pickling.by_value import dumps_without_source
 from rayraft.machine.pickling.bytecode import guarded_loads
 from rayraft.util.lazy import load_if_ray_is_imported
 
@@ -29,7 +28,7 @@ _foreign_classes: dict[str, ForeignClass] = {}
 def foreign_reducer(cls: type, kind: ForeignClass) -> Callable[[Any], tuple[Any, ...]]:
     """Register ``cls`` as depending on an external system, and return a reducer that keeps its instances pickled."""
     _foreign_classes[cls.__name__] = kind
-    return lambda found: (Foreign, (cls.__name__, kind.identity_key(found), cloudpickle.dumps(found, 5)))
+    return lambda found: (Foreign, (cls.__name__, kind.identity_key(found), dumps_without_source(found)))
 
 
 def foreign_identity(value: Any) -> tuple[str, bytes] | None:

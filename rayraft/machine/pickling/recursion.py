@@ -21,6 +21,7 @@ from typing import Any, BinaryIO, cast
 import cloudpickle
 
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
+from rayraft.machine.pickling.by_value import ExtendedPickler
 from rayraft.machine.pickling.fidelity.identity import with_added_attributes
 from rayraft.machine.pickling.fidelity.losses import LossCounts, Losses
 from rayraft.machine.pickling.fidelity.reducer import Reduce, code_reducer, state_reducer
@@ -203,7 +204,7 @@ def _new_pickler(stream: Any, reduce: Reduce) -> Any:
     elif compact or has_deep_stack():
         pickler = _DeepPickler(stream, reduce)
     else:
-        pickler = cloudpickle.Pickler(stream, PICKLE_PROTOCOL)
+        pickler = ExtendedPickler(stream, PICKLE_PROTOCOL)
         pickler.reducer_override = reduce
     if compact:
         pickler.memo = CompactMemo()
@@ -291,7 +292,7 @@ def save_to_bytes(save: Callable[[BinaryIO], object]) -> bytes:
 class _DeepPickler(pickle._Pickler):
     """A pure-Python equivalent of cloudpickle's pickler. It is about ten times slower."""
 
-    dispatch_table = cloudpickle.Pickler.dispatch_table
+    dispatch_table = ExtendedPickler.dispatch_table
 
     def __init__(self, stream: BinaryIO, reduce: Reduce) -> None:
         super().__init__(stream, PICKLE_PROTOCOL)

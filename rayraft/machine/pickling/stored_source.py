@@ -11,11 +11,8 @@ import zlib
 from collections.abc import Iterable
 from functools import lru_cache
 from importlib.util import MAGIC_NUMBER
-from io import BytesIO
 from types import CodeType, FunctionType
 from typing import Any
-
-import cloudpickle
 
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.source_text import SourceText, compile_source, find_nested_source, find_source
@@ -77,10 +74,6 @@ class WithSource:
         return pickled, *rest
 
 
-class SourcePickler(WithSource, cloudpickle.Pickler):  # type: ignore[misc]
-    """Every pickler of data that is stored or sent derives from it."""
-
-
 def source_of(function: FunctionType) -> SourceText:
     code = function.__code__
     if (outer := _outer_sources.get(code)) is not None:
@@ -97,12 +90,6 @@ def add_sent_sources(stored: Iterable[tuple[Any, ...]]) -> None:
     for source in (SourceText(*each) for each in stored):
         _sent_sources.setdefault(source.file, set()).add(source)
         _show_in_tracebacks(source)
-
-
-def dumps_with_source(value: Any, pickler: type[SourcePickler] = SourcePickler) -> bytes:
-    stream = BytesIO()
-    pickler(stream, 5).dump(value)
-    return stream.getvalue()
 
 
 @lru_cache(maxsize=4096)

@@ -6,47 +6,56 @@ alias, a ``NewType`` or a parameter such as ``**P`` by name, which a node cannot
 `make_alias` and `set_alias_value`.
 """
 
-import ctypes
+import dis
 import typing
 from annotationlib import Format, call_evaluate_function
-from collections.abc import Callable
 from contextlib import ContextDecorator
-from functools import partial
-from types import FunctionType, GetSetDescriptorType
+from types import CodeType, FunctionType, GetSetDescriptorType
 from typing import Any
-
-import cloudpickle
 
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.util.annotations import annotations_of
-from rayraft.util.redirect import replace_reference
 
 _COPIED_ATTRIBUTES = "__qualname__", "__module__", "__doc__", "__kwdefaults__", "__dict__"
 
 
-def _function_state(original: Callable[[Any], Any], function: FunctionType) -> Any:
-    try:
-        return original(function)
-    except Exception:
-        if getattr(function, "__annotate__", None) is None:
-            raise
-    # Assigning to the function itself would keep the names undefined for the rest of the program.
+def with_evaluated_annotations(function: FunctionType) -> FunctionType:
+    """Return a copy of a function whose annotations have forward references for undefined names.
+
+    Assigning them to the function itself would keep the names undefined for the rest of the program.
+    """
     twin = FunctionType(
         function.__code__, function.__globals__, function.__name__, function.__defaults__, function.__closure__
     )
     for name in _COPIED_ATTRIBUTES:
         setattr(twin, name, getattr(function, name))
     twin.__annotations__ = annotations_of(function)
-    return original(twin)
+    return twin
 
 
-def _class_state(original: Callable[[Any], Any], cls: type) -> Any:
-    annotations = annotations_of(cls)
-    attributes, slots = original(cls)
-    attributes.pop("__annotations_cache__", None)
-    if annotations and type(annotations) is dict:  # a metaclass has a descriptor
-        attributes["__annotations__"] = annotations
-    return attributes, slots
+def reduce_class(cls: type) -> Any:
+    """Like `reduce_class_by_value`, but return NotImplemented for a class that a reader can import."""
+    return _with_annotations(cls, cloudpickle_private.class_reduce(cls))
+
+
+def reduce_class_by_value(cls: type) -> Any:
+    """Return cloudpickle's reduction of a class, with its annotations."""
+    return _with_annotations(cls, cloudpickle_private.dynamic_class_reduce(cls))
+
+
+def _with_annotations(cls: type, reduced: Any) -> Any:
+    if is_class_by_value(reduced):
+        _, _, (attributes, _), *_ = reduced
+        attributes.pop("__annotations_cache__", None)
+        annotations = annotations_of(cls)
+        if annotations and type(annotations) is dict:  # a metaclass has a descriptor
+            attributes["__annotations__"] = annotations
+    return reduced
+
+
+def is_class_by_value(reduced: Any) -> bool:
+    """Return whether cloudpickle has reduced a class by value. The last item of a full tuple sets the state."""
+    return type(reduced) is tuple and reduced[-1] is cloudpickle_private.class_setstate
 
 
 def _reduce_descriptor(descriptor: GetSetDescriptorType) -> tuple[Any, ...]:
@@ -73,11 +82,12 @@ def _alias_value(alias: Any) -> Any:
         return call_evaluate_function(alias.evaluate_value, Format.STRING)
 
 
-def _type_variable_parts(original: Callable[[Any], Any], variable: Any) -> Any:
+def _reduce_type_variable(variable: Any) -> Any:
     try:
-        return original(variable)
+        return cloudpickle_private.typevar_reduce(variable)
     except NameError:  # only type checkers can know its bound or constraints
-        return variable.__name__, None, (), False, False, cloudpickle_private.tracker_id(variable)
+        arguments = variable.__name__, None, (), False, False, cloudpickle_private.tracker_id(variable)
+        return cloudpickle_private.make_typevar, arguments
 
 
 def is_importable(value: Any) -> bool:
@@ -104,28 +114,36 @@ def _reduce_alias(alias: Any) -> str | tuple[Any, ...]:
 
 
 def make_alias(module: str, name: str, parameters: tuple[Any, ...]) -> Any:
-    """Create an alias without its value, which may refer to the alias. It takes its module from the calling code."""
-    make = partial(typing.TypeAliasType, name, object(), type_params=parameters)
-    return eval("make()", {"__name__": module, "make": make})
+    """Create an alias without its value, which may refer to the alias.
+
+    Only a ``type`` statement evaluates its value later, but it cannot take existing parameters. So the statement is
+    compiled without any, and then made to load ``parameters`` where it loads None.
+    """
+    code = compile("type Alias = value", "<type alias>", "exec")
+    _resume, load_name, load_none, *_ = dis.get_instructions(code)
+    # Python 3.15 takes the alias's qualified name from the code that evaluates it.
+    constants = [each.replace(co_qualname=name) if type(each) is CodeType else each for each in code.co_consts]
+    bytecode = bytearray(code.co_code)
+    for position, load in enumerate((load_name, load_none), len(constants)):
+        bytecode[load.offset : load.offset + 2] = dis.opmap["LOAD_CONST"], position
+    variables: dict[str, Any] = {"__name__": module}
+    exec(code.replace(co_code=bytes(bytecode), co_consts=(*constants, name, parameters)), variables)
+    return variables.pop("Alias")
 
 
 def set_alias_value(alias: Any, state: tuple[Any]) -> None:
-    """Replace the placeholder from `make_alias`. Python has no API for this."""
-    addresses = range(id(alias), id(alias) + type(alias).__basicsize__, ctypes.sizeof(ctypes.c_void_p))
-    [address] = (each for each in addresses if ctypes.c_void_p.from_address(each).value == id(alias.__value__))
-    replace_reference(address, state[0])
+    """Define the variable that an alias from `make_alias` evaluates."""
+    alias.evaluate_value.__globals__["value"] = state[0]
 
 
-def register_type_hints() -> None:
-    """Extend cloudpickle, but not pickle."""
-    reducers = cloudpickle.Pickler.dispatch_table
-    reducers[typing.TypeAliasType] = _reduce_alias
-    reducers[typing.NewType] = _reduce_new_type
-    reducers[typing.ParamSpec] = reducers[typing.TypeVarTuple] = _reduce_parameter
-    reducers[typing.ParamSpecArgs] = lambda args: (getattr, (args.__origin__, "args"))
-    reducers[typing.ParamSpecKwargs] = lambda kwargs: (getattr, (kwargs.__origin__, "kwargs"))
-    cloudpickle_private.wrap_helper("_decompose_typevar", _type_variable_parts)
-    reducers[typing.ForwardRef] = _reduce_forward_reference
-    reducers[GetSetDescriptorType] = _reduce_descriptor
-    cloudpickle_private.wrap_helper("_function_getstate", _function_state)
-    cloudpickle_private.wrap_helper("_class_getstate", _class_state)
+TYPE_HINT_REDUCERS: dict[Any, Any] = {
+    typing.TypeAliasType: _reduce_alias,
+    typing.NewType: _reduce_new_type,
+    typing.TypeVar: _reduce_type_variable,
+    typing.TypeVarTuple: _reduce_parameter,
+    typing.ParamSpec: _reduce_parameter,
+    typing.ParamSpecArgs: lambda args: (getattr, (args.__origin__, "args")),
+    typing.ParamSpecKwargs: lambda kwargs: (getattr, (kwargs.__origin__, "kwargs")),
+    typing.ForwardRef: _reduce_forward_reference,
+    GetSetDescriptorType: _reduce_descriptor,
+}

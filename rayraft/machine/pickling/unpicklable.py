@@ -6,11 +6,9 @@ from collections.abc import Callable, Mapping, Sequence
 from types import GetSetDescriptorType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any
 
-import cloudpickle
-
 from rayraft.machine.code.functions import closure_values, underlying_functions, used_globals
 from rayraft.machine.code.layout import attributes_of
-from rayraft.machine.pickling.by_value import pickle_with_visitor
+from rayraft.machine.pickling.by_value import dumps_without_source, pickle_with_visitor
 from rayraft.machine.pickling.locks import reduce_lock, replacement_for, saves_locks
 from rayraft.machine.pickling.recursion import dumping_state
 from rayraft.machine.pickling.state import added_attributes, object_state, state_attributes
@@ -42,7 +40,7 @@ def is_picklable(value: Any, owner: type | None = None, holders: Sequence[Any] =
         if owner is not None and saves_locks(owner):
             pickle_with_visitor(value, reduce)
         else:
-            cloudpickle.dumps(value)
+            dumps_without_source(value)
     except Exception:
         return False
     return True

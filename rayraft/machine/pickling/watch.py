@@ -28,6 +28,7 @@ from rayraft.machine.hashing.enums import is_default_pickled_enum
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.arguments import PICKLE_PROTOCOL, PLAIN_TYPES, ValuePickler
 from rayraft.machine.pickling.fidelity.subclasses import PICKLING_HOOKS
+from rayraft.machine.pickling.type_hints import is_class_by_value
 from rayraft.util.annotations import annotations_of
 
 _IMMUTABLE_TYPES = frozenset({CodeType, GetSetDescriptorType, MemberDescriptorType})
@@ -149,11 +150,6 @@ class PickleWatch:
             self._scopes.append(function.__globals__)
             self._names.append(name)
         return pickled
-
-
-def is_class_by_value(reduced: Any) -> bool:
-    """Return whether cloudpickle has reduced a class by value. The last item of a full tuple sets the state."""
-    return type(reduced) is tuple and reduced[-1] is cloudpickle_private.class_setstate
 
 
 def _is_pickled_as_attributes(kind: Any) -> bool:

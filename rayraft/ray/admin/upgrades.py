@@ -5,7 +5,6 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import cloudpickle
 from ray.exceptions import RayActorError
 
 from rayraft.errors import ClassNotLoadable, NoQuorum, RayraftError, UpgradeFailed
@@ -26,6 +25,7 @@ from rayraft.machine.code.modules import BUILTIN_CLASSES, Sources, unpack_source
 from rayraft.machine.code.remedies import generate_migration_hook
 from rayraft.machine.code.successors import StoredClasses, changed_classes, find_successors
 from rayraft.machine.objects import UPGRADE_COMMAND
+from rayraft.machine.pickling.by_value import dumps_without_source
 from rayraft.machine.sharding.rollout import for_single_group
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.admin.actors import error_message, errors_by_node, format_node_reasons, gather, result_of
@@ -145,7 +145,7 @@ def upgrade_built_in_class(groups: Sequence[GroupActors], upgrade_to: Callable[[
             f"nodes run {' and '.join(sorted(others))}. Install one version everywhere, and restart it again"
         )
         return
-    packed = attach_sources(cloudpickle.dumps((cls, (), {})), cls, (), {})
+    packed = attach_sources(dumps_without_source((cls, (), {})), cls, (), {})
     shards = zip(groups, leaders, strict=True)
     if any(code_differences(group, leader.node_id, cls, packed, strict=True) for group, leader in shards):
         upgrade_to(cls)

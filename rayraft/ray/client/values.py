@@ -67,7 +67,7 @@ def _placement_group_exists(group: PlacementGroup) -> bool:
 
 def register_ray_types() -> None:
     """Register Ray's object types with the call encoder."""
-    # The user's class is passed to its nodes as an argument.
+    # Ray itself pickles a script's classes for its workers, such as that of a durable actor.
     private.register_reducers(FUNCTOOLS_REDUCERS)
     reject_argument_type(ray.ObjectRef, _OBJECT_REF_ERROR)
     reject_argument_type(ray.ObjectRefGenerator, _OBJECT_REF_ERROR)

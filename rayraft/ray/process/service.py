@@ -22,8 +22,8 @@ from rayraft.machine.code.fingerprint import Code
 from rayraft.machine.code.initial_arguments import plain_arguments
 from rayraft.machine.code.migration import NewAttributes, UnpicklableAttributes, new_attributes
 from rayraft.machine.disk.rows import current_rows
+from rayraft.machine.pickling.by_value import dumps_with_source
 from rayraft.machine.pickling.fidelity.losses import LossCounts
-from rayraft.machine.pickling.stored_source import dumps_with_source
 from rayraft.machine.pickling.unpickling import loads_call
 from rayraft.machine.user_code import UserCall
 from rayraft.machine.wire.requests import Status, reply

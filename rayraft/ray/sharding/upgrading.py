@@ -4,12 +4,11 @@ from collections.abc import Sequence
 from contextlib import closing
 from typing import Any
 
-import cloudpickle
-
 from rayraft.errors import NoQuorum, UpgradeFailed
 from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.code.classes import attach_sources
 from rayraft.machine.code.fingerprint import fingerprint_class
+from rayraft.machine.pickling.by_value import dumps_without_source
 from rayraft.machine.sharding.commands import ROUTING_TABLE
 from rayraft.machine.sharding.rollout import rollout_of, with_rollout
 from rayraft.machine.sharding.routing_table import decode_table
@@ -33,7 +32,7 @@ def upgrade_shards(
 ) -> int:
     """Upgrade an object, given all its shards, and return the class version."""
     upgrades.check_class(cls)
-    sources = upgrades.sources_of(attach_sources(cloudpickle.dumps((cls, (), {})), cls, (), {}))
+    sources = upgrades.sources_of(attach_sources(dumps_without_source((cls, (), {})), cls, (), {}))
     reports = [report for report, _ in map_concurrently(_class_report, groups)]
     nodes = [(group, report.node_id) for group, report in zip(groups, reports, strict=True)]
     version = max(report.version for report in reports)

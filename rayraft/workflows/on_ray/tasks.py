@@ -12,7 +12,6 @@ from contextlib import nullcontext, suppress
 from functools import lru_cache, partial
 from typing import Any, Final
 
-import cloudpickle
 import ray
 from ray.exceptions import RayError, RayTaskError
 
@@ -20,6 +19,7 @@ from rayraft.client.process.interrupts import wait_for
 from rayraft.client.waiting import run_in_thread
 from rayraft.coordination.workflow_scope import ThisStep
 from rayraft.errors import FlowStopped
+from rayraft.machine.pickling.by_value import ExtendedPickler
 from rayraft.ray.private import has_custom_serializer, is_ray_worker
 from rayraft.workflows.engine.remote_steps import Boxed, RemoteCall, attempt_in_this_thread, perform, timed_out
 from rayraft.workflows.outcomes import Outcome
@@ -47,7 +47,7 @@ def externalize(value: Any, is_argument: bool) -> Any:
         and value.nbytes >= OBJECT_STORE_THRESHOLD
         and not value.dtype.hasobject
     )
-    is_custom = has_custom_serializer(cls) and cls not in cloudpickle.Pickler.dispatch_table
+    is_custom = has_custom_serializer(cls) and cls not in ExtendedPickler.dispatch_table
     if is_array or (is_custom and cls.__module__ != "builtins"):
         return ray.put([value])
     return None

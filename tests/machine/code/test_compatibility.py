@@ -22,6 +22,7 @@ from rayraft.machine.code.modules import uninstall_overlay
 from rayraft.machine.code.successors import changed_classes, find_successors
 from rayraft.machine.disk.disk_dict import stored_table_of
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
+from rayraft.machine.pickling.by_value import dumps_without_source
 from rayraft.machine.pickling.recursion import dump_object
 from rayraft.machine.wire.requests import LATEST_RULES, RECOVERY_RULES, pack_calls
 from rayraft.ray.startup.initial_class import NodeMachine
@@ -105,7 +106,7 @@ class Deployment:
 
     def start(self) -> None:
         cls = self.script["Store"]
-        self._founding = attach_sources(cloudpickle.dumps((cls, (), {})), cls, (), {})
+        self._founding = attach_sources(dumps_without_source((cls, (), {})), cls, (), {})
         with self.on_node():
             self.machine = NodeMachine(*load_initial_class(self._founding))
 

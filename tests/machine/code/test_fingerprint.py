@@ -14,6 +14,7 @@ from rayraft.machine.code.classes import load_class, pack_class
 from rayraft.machine.code.fingerprint import code_digest, edited_parts, fingerprint_class
 from rayraft.machine.code.modules import Source
 from rayraft.machine.keyvalue import KeyValue
+from rayraft.machine.pickling.by_value import dumps_without_source
 
 SOURCE = """
 class Purse:
@@ -103,7 +104,7 @@ def test_code_digest_is_unchanged_by_pickling_the_class() -> None:
     cls = made(SOURCE)
     known = code_digest(cls)
     assert known
-    assert code_digest(cloudpickle.loads(cloudpickle.dumps(cls))) == known
+    assert code_digest(cloudpickle.loads(dumps_without_source(cls))) == known
     assert code_digest(load_class(pack_class(cls)).cls) == known
 
 
@@ -212,7 +213,7 @@ def test_pickled_class_has_the_same_fingerprint_as_the_original(text: str) -> No
     """For a class of a script, only one side may have the source."""
     scope: dict[str, Any] = {"__name__": "__main__"}
     exec(text, scope)
-    sent, source = cloudpickle.loads(cloudpickle.dumps(scope["Sums"])), Source(text, "main.py", package=False)
+    sent, source = cloudpickle.loads(dumps_without_source(scope["Sums"])), Source(text, "main.py", package=False)
     for sources in ({}, {"__main__": source}):
         assert (
             edited_parts(fingerprint_class(sent, [], {}).parts, fingerprint_class(scope["Sums"], [], sources).parts)

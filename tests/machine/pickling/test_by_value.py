@@ -12,6 +12,7 @@ import cloudpickle
 import pytest
 
 from rayraft.machine.api.decorators import command, query
+from rayraft.machine.pickling.by_value import dumps_without_source
 from rayraft.machine.pickling.unpicklable import unpicklable_member
 
 GUARD = threading.Lock()
@@ -68,7 +69,9 @@ def test_class_with_a_cached_property_unpickles_without_importing_rayraft(by_val
     plain = type("Plain", (), {name: value for name, value in vars(Shelf).items() if name in ("__init__", "newest")})
     plain.add = lambda self, book: (self.books.append(book), self.__dict__.pop("newest", None))  # type: ignore[attr-defined]
     plain.last = lambda self: self.newest  # type: ignore[attr-defined]
-    done = subprocess.run([sys.executable, "-c", code], input=cloudpickle.dumps(plain), capture_output=True, check=True)
+    done = subprocess.run(
+        [sys.executable, "-c", code], input=dumps_without_source(plain), capture_output=True, check=True
+    )
     assert done.stdout.decode().split("\n")[:2] == ["a", "b The last one. False"]
 
 
@@ -85,7 +88,7 @@ def test_unpicklable_class_member_is_identified(by_value: Any, cls: type, member
     assert unpicklable_member(cls) == member
     if member:
         with pytest.raises((TypeError, pickle.PicklingError)):
-            cloudpickle.dumps(cls)
+            dumps_without_source(cls)
 
 
 @cache
@@ -95,11 +98,11 @@ def fibonacci(number: int) -> int:
 
 @pytest.mark.usefixtures("by_value")
 def test_recursive_cached_function_pickled_by_value_uses_its_own_cache() -> None:
-    made = pickle.loads(cloudpickle.dumps(fibonacci))
+    made = pickle.loads(dumps_without_source(fibonacci))
     assert made is not fibonacci
     assert (made(300), made.cache_info().misses) == (fibonacci(300), 301)
     assert made.cache_parameters() == fibonacci.cache_parameters()
 
 
 def test_importable_cached_function_is_pickled_by_reference() -> None:
-    assert pickle.loads(cloudpickle.dumps(fibonacci)) is fibonacci
+    assert pickle.loads(dumps_without_source(fibonacci)) is fibonacci

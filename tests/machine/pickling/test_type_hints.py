@@ -1,20 +1,21 @@
 """Scripts may use the annotations and type syntax of Python 3.14, including names that never exist at run time."""
 
+import pickle
+import subprocess
 import sys
 import typing
 from typing import Any
 
-import cloudpickle
 import pytest
 
 import rayraft
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.code.fingerprint import edited_parts, fingerprint_class
+from rayraft.machine.pickling.by_value import dumps_without_source
 from rayraft.machine.wire.requests import LATEST_RULES
 from rayraft.testing import Sandbox
 from tests.machine.code.test_compatibility import STORE, USES_ITEM, Deployment, group  # noqa: F401
 
-pytestmark = pytest.mark.skipif(sys.version_info < (3, 14), reason="Python 3.14 is not installed")
 PRELUDE = """
 import attrs, functools, pydantic, uuid
 if typing.TYPE_CHECKING:
@@ -144,7 +145,34 @@ def test_replicated_class_runs_and_replays(shop: Deployment) -> None:
 
 def test_pickling_leaves_a_forward_reference_open(shop: Deployment) -> None:
     shop.run_script("def make() -> Later: pass\nclass Holder:\n    part: Later")
-    cloudpickle.dumps([shop.script["make"], shop.script["Holder"]])
+    dumps_without_source([shop.script["make"], shop.script["Holder"]])
     shop.run_cell("Later = int")
     assert shop.script["make"].__annotations__ == {"return": int}
     assert shop.script["Holder"].__annotations__ == {"part": int}
+
+
+@pytest.mark.parametrize(
+    "statement", ["Pair = tuple[int, Pair]", "Pair[T: int, *Ts, **P] = tuple[T, Pair[T, *Ts, P]]", "Pair[T] = T"]
+)
+def test_alias_keeps_its_parameters_and_its_value_through_copies(statement: str) -> None:
+    script: dict[str, Any] = {"__name__": "__main__"}
+    exec(f"type {statement}", script)
+    alias = original = script["Pair"]
+    for _ in range(2):
+        alias = pickle.loads(dumps_without_source(alias))
+        assert (alias.__module__, alias.__name__, repr(alias)) == ("__main__", "Pair", "Pair")
+        # The copy of a parameter such as P does not infer its variance, and shows that with a tilde.
+        assert repr(alias.__value__).replace("~", "") == repr(original.__value__).replace("~", "")
+        assert [*map(type, alias.__type_params__)] == [*map(type, original.__type_params__)]
+        assert alias.__type_params__[:1] == original.__type_params__[:1]
+
+
+def test_cloudpickle_stays_as_it_is() -> None:
+    code = """
+import cloudpickle
+def contents(): return {**vars(cloudpickle.cloudpickle)}, {**cloudpickle.Pickler.dispatch_table.maps[0]}
+before = contents()
+import rayraft.machine.objects
+assert contents() == before
+"""
+    subprocess.run([sys.executable, "-c", code], check=True)

@@ -8,6 +8,7 @@ from operator import getitem
 from types import FunctionType, MappingProxyType, MethodType
 from typing import Any
 
+from rayraft.machine.pickling.by_value import SourcePickler
 from rayraft.machine.pickling.fidelity.arrays import ArrayReducer
 from rayraft.machine.pickling.fidelity.constants import constants_in_use, constants_of, is_sentinel
 from rayraft.machine.pickling.fidelity.identity import reduce_owner, reduce_owner_method, reduce_sentinel
@@ -16,7 +17,6 @@ from rayraft.machine.pickling.fidelity.subclasses import PICKLING_HOOKS, overrid
 from rayraft.machine.pickling.fidelity.survey import Survey, Traversal, is_pandas_class, is_subclass
 from rayraft.machine.pickling.fidelity.tensors import TensorReducer, reduce_optimizer, reduce_untyped_storage
 from rayraft.machine.pickling.locks import is_held, is_lock_class, reduce_lock, replacement_for, saves_locks
-from rayraft.machine.pickling.stored_source import SourcePickler
 
 Reduce = Callable[[Any], Any]
 _DICT_VIEWS = {

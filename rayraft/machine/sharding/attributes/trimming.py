@@ -10,13 +10,12 @@ from itertools import islice
 from numbers import Number
 from typing import Any, Final
 
-import cloudpickle
-
 from rayraft.errors import BadCall
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.code.layout import set_attribute
 from rayraft.machine.disk.disk_dict import DiskDict
 from rayraft.machine.instance import Instance
+from rayraft.machine.pickling.by_value import dumps_without_source
 from rayraft.machine.pickling.unpickling import loads_call
 from rayraft.machine.sharding.attributes.changes import SPLIT_HOOK
 from rayraft.machine.sharding.attributes.initial import InitialValues
@@ -48,7 +47,7 @@ class Trimmer:
     def __init__(self, instance: Instance, mover: Mover) -> None:
         self._instance, self._mover = instance, mover
         self.queries: dict[str, Callable[..., Any]] = {
-            READ_PARTS: lambda: cloudpickle.dumps(self._parts()),
+            READ_PARTS: lambda: dumps_without_source(self._parts()),
             FIND_COPIES: self.find_copies,
             FIND_ORIGINALS: self.find_originals,
         }
@@ -102,7 +101,7 @@ class Trimmer:
                 is_certain = is_initial_row(name, container, key, first_digests())
                 initial = (row_digest(name, each, key) for each in initial_containers(name) if key in each)
                 if is_certain or digest in initial:
-                    copies.append((cloudpickle.dumps((name, key)), digest, is_certain))
+                    copies.append((dumps_without_source((name, key)), digest, is_certain))
         return instance.version, copies
 
     def find_originals(self, rows: list[bytes]) -> list[bytes]:

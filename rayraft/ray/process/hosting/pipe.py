@@ -13,6 +13,7 @@ from typing import Any
 import cloudpickle
 
 from rayraft.errors import RayraftError
+from rayraft.machine.pickling.by_value import dumps_without_source
 
 HandlerLookup = Callable[[str], tuple[Executor | None, Callable[..., Any]]]
 _NO_REPLY_CALL_ID = -1
@@ -103,7 +104,7 @@ class PipeEnd:
 
     def _send(self, message: Any) -> None:
         if not self._closed:
-            self._outbox.put(cloudpickle.dumps(message))
+            self._outbox.put(dumps_without_source(message))
 
     def _write(self) -> None:
         while (data := self._outbox.get()) is not None:
