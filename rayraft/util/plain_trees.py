@@ -64,5 +64,5 @@ class _Probe:
 
 
 _probe = _Probe()
-# In some releases of Python 3.13, the collector reaches these values only through the instance.
+# In Python 3.14.0, the collector reaches these values only through the instance.
 _INSTANCE_DICTS_HIDE_VALUES = None not in gc.get_referents(vars(_probe))

@@ -3,7 +3,7 @@
 Older pickles do not record their version, so `is_native` looks at the code itself. `GuardedUnpickler` gives a function
 with foreign code the first of these that exists:
 
-1. The code of its stored source (`source_loader`).
+1. The code of its stored source (`stored_source`).
 2. That of its namesake in the program that opens the data (`rayraft.formats.older_functions`).
 3. A placeholder, which keeps the stored code and raises when it is called (`rayraft.formats.foreign_code`).
 """
@@ -22,16 +22,19 @@ from weakref import WeakKeyDictionary
 
 from rayraft.machine.code.modules import Sources
 from rayraft.machine.pickling import cloudpickle_private
-from rayraft.machine.pickling.generated_methods import DATACLASS_MARKERS, marker_class
-from rayraft.machine.pickling.source_loader import SourceLoader
-from rayraft.machine.pickling.stored_source import PLACEHOLDER_NAMES, is_placeholder
+from rayraft.machine.pickling.generated_methods import DATACLASS_MARKERS, generate_methods, is_generated, marker_class
+from rayraft.machine.pickling.stored_source import (
+    PLACEHOLDER_NAMES,
+    is_placeholder,
+    load_code,
+    load_code_without_source,
+)
 
 if TYPE_CHECKING:  # only a process that meets foreign code imports it
     from rayraft.formats.older_functions import Supplier
 
 CLOUDPICKLE_MARKER: Final = b"cloudpickle"  # appears in every pickle that contains code, or a class by value
 _ARGUMENT_COUNT, _BYTECODE, _CONSTANTS, _NAMES = 18, 6, 7, 8  # of the arguments of `CodeType`
-_GUARDED_HELPERS: Final = "_builtin_type", "_make_function", "_function_setstate", "_class_setstate"
 stored_programs: Final[WeakKeyDictionary[type, Sources]] = WeakKeyDictionary()  # each loaded class of the group
 
 
@@ -81,7 +84,8 @@ class _CodeBuilder:
 
     def __init__(self, sources: Sources | None, program: Iterable[Any]) -> None:
         self._sources, self._program = sources, program
-        self._source_loader = SourceLoader(is_placeholder)
+        self._loaded: dict[int, tuple[CodeType, CodeType]] = {}  # the pickle's code and its replacement, by ID
+        self._generated: set[FunctionType] = set()  # the foreign methods that this Python can generate again
         self.supplier: Supplier | None = None  # once there is foreign code
 
     def __call__(self, *arguments: Any) -> CodeType:
@@ -106,29 +110,50 @@ class _CodeBuilder:
     def builtin_type(self, original: Callable[[str], Any], name: str) -> Any:
         return self if name == "CodeType" else original(name)
 
+    def make_function(self, original: Callable[..., Any], code: CodeType, variables: dict[str, Any], *rest: Any) -> Any:
+        if (loaded := self._loaded.get(id(code))) is not None:
+            return original(loaded[1], variables, *rest)
+        if not is_placeholder(code):
+            return original(load_code_without_source(code, variables), variables, *rest)
+        function = original(code, variables, *rest)
+        if is_generated(code.co_qualname, variables):
+            self._generated.add(function)
+        return function
+
     def set_function_state(self, original: Callable[..., Any], function: FunctionType, state: Any) -> None:
+        if self._generated and self._is_generated(state[0].get("__wrapped__")):  # a dataclass's ``__repr__``
+            self._generated.add(function)
         variables = state[1]["__globals__"]
         variables.update({name: CodeType for name, value in variables.items() if value is self})
         original(function, state)
         if self.supplier is not None and is_placeholder(function.__code__):
             self.supplier.supply(function)
 
-    def set_class_state(self, original: Callable[..., Any], cls: type, state: Any) -> Any:
+    def set_class_state(self, original: Callable[..., Any], target: Any, state: Any) -> Any:
+        """The same helper also gives a code object its source."""
+        if not isinstance(target, type):
+            if (code := load_code(None if is_placeholder(target) else target, state[1])) is not None:
+                self._loaded[id(target)] = target, code
+            return target
+        if self._generated:
+            generate_methods(target, state[0], self._is_generated)
         if self.supplier is not None:
             from rayraft.formats.older_classes import add_current_attributes
 
-            add_current_attributes(cls, state[0])
-        return original(cls, state)
+            add_current_attributes(target, state[0])
+        return original(target, state)
 
-    def guard(self, name: str, helper: Any) -> Any:
-        """Return what to call in place of cloudpickle's ``helper`` of this name."""
-        if name == "_builtin_type":
-            return partial(self.builtin_type, helper)
-        if name == "_function_setstate":
-            helper = partial(self.set_function_state, helper)
-        if name == "_class_setstate":
-            helper = partial(self.set_class_state, helper)
-        return self._source_loader.wrap(name, helper)
+    def _is_generated(self, value: Any) -> bool:
+        return type(value) is FunctionType and value in self._generated
+
+
+# What is called in place of each helper of cloudpickle, with a builder and that helper.
+_GUARDED_HELPERS: Final[dict[str, Callable[..., Any]]] = {
+    "_builtin_type": _CodeBuilder.builtin_type,
+    "_make_function": _CodeBuilder.make_function,
+    "_function_setstate": _CodeBuilder.set_function_state,
+    "_class_setstate": _CodeBuilder.set_class_state,
+}
 
 
 class GuardedUnpickler(pickle.Unpickler):
@@ -173,7 +198,7 @@ class GuardedUnpickler(pickle.Unpickler):
     def _guard_helper(self, name: str, original: Callable[..., Any]) -> Any:
         if self._builder is None:
             self._builder = _CodeBuilder(self.class_sources, self.program)
-        return self._builder.guard(name, original)
+        return partial(_GUARDED_HELPERS[name], self._builder, original)
 
 
 def guarded_loads(data: bytes) -> Any:

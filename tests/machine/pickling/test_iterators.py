@@ -3,7 +3,6 @@
 import copy
 import itertools
 import pickle
-import sys
 from typing import Any
 
 import pytest
@@ -102,7 +101,6 @@ def test_stored_iterator_continues_and_keeps_its_digest(expression: str) -> None
     assert take(stored, 3) == following
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="Python 3.14 is not installed")
 def test_other_stored_iterator_names_the_remedy() -> None:
     with pytest.raises(Unreadable, match=r"itertools\.product, which only Python 3\.13 and earlier"):
         pickle.loads(b"citertools\nproduct\n((I1\nI2\nttR(I0\ntb.")
