@@ -86,7 +86,8 @@ class ScheduledCallProposer:
         elif not numbers and self._log_time.last_query_time < checkpoint:
             return
         calls = list(map(self._timer_calls.encode, numbers))
-        self._services.rows.raise_fault()  # otherwise a call that only this node cannot read would be refused on all of them
+        # Otherwise a call that only this node cannot read would be refused on all of them.
+        self._services.rows.raise_fault()
         requests = [encode_timer_request(calls)] if calls else []
         batch = self._log_time.new_batch(now, requests, self._replay_check.take_record())
         self._last_proposed_index = raft.propose([encode_trimmed_batch(batch)])

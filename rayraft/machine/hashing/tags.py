@@ -22,7 +22,7 @@ FOREIGN_ROWS = "+foreign-rows"  # the suffix of a tag if stored rows were hashed
 CORRECTED = "+corrected"  # in a tag if a corrected class has loaded the state, which it may have changed
 CHUNKED = "+chunks"  # in the tag of a comparison whose digests use `rayraft.machine.hashing.columns`
 LINEAR = "+linear"  # likewise for `rayraft.machine.hashing.linear`
-HAS_ENUMS = 2  # a flag in the last byte of a `tagged_digest`
+HAS_ENUMS = 2  # a flag in the last byte of `StateDigests.for_comparison`
 HAS_IMAGES = 4  # likewise (`rayraft.machine.hashing.images`)
 
 
