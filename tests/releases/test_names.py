@@ -4,16 +4,22 @@ import functools
 import importlib
 import inspect
 import json
+import pickle
 import pickletools
 import re
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
+import ray
 
-from rayraft.formats.stored_names import current_name
+import rayraft
+from rayraft.front_actor import actor as front_actor
+from rayraft.workflows.on_ray.tasks import _remote_function_for_step
 from tests.releases.calls import HERE
 from tests.releases.names import FILE, IMPORTED, derive, fields_of, imported_by_built_in_classes
 from tests.releases.support import Disk, Sample, samples
@@ -125,15 +131,17 @@ NAMES = {
     "rayraft.ray.starting": ["start"],
     "rayraft.storage.backup": ["BackupHeader"],
 }
-# Names in the states of durable actors. The last release never loads a state that this version has saved.
+# Names in the states of durable actors.
 IN_DURABLE_STATES = {
-    "rayraft.ray.durable.reducers": ["load_method", "the_actor"],
-    "rayraft.ray.durable.references": ["load_constant", "load_reference"],
+    "rayraft.ray.durable.reducers": ["bind", "load_method", "the_actor"],
+    "rayraft.ray.durable.references": ["load_constant", "load_nested", "load_pending", "load_reference"],
+    "rayraft.ray.durable.script_classes": ["load_script_class"],
     "rayraft.ray.durable.values": ["load_reference", "the_actor"],  # format 1
 }
 # Names that processes of two versions exchange during an upgrade: of actors, tasks, records and handles. And those that
 # the stored text of `KeyValue` imports, or that are stored without being in a sample.
 BETWEEN_VERSIONS = {
+    "rayraft.connecting.remote": ["AdministrationUnavailable", "RemoteCluster", "RemoteGroup"],
     "rayraft.ray.durable.decorator": ["durable", "save"],
     "rayraft.archive.restoring": ["RestorePoint"],
     "rayraft.archive.source": ["ArchiveStatus"],
@@ -272,26 +280,67 @@ def test_names_in_stored_pickles_are_still_importable(module: str) -> None:
     )
 
 
-def source_in_last_release(module: str) -> str:
-    """Return a module's text in the release that a rolling upgrade starts from, or "" if it has no such module."""
-    path = module.replace(".", "/")
-    for file in f"{path}.py", f"{path}/__init__.py":
-        command = ["git", "show", f"{LAST_RELEASE}:{file}"]
-        shown = subprocess.run(command, cwd=HERE, capture_output=True, text=True, check=False)
-        if shown.returncode == 0:
-            return shown.stdout
-    return ""
+def actor_classes() -> Iterator[type]:
+    """Yield the classes of rayraft's own actors, one of `as_actor`, and a durable one with every kind of method."""
+
+    @rayraft.durable(store="actors")
+    class Durable:
+        def __init__(self) -> None: ...
+        def __del__(self) -> None: ...
+        def plain(self) -> None: ...
+        async def coroutine(self) -> None: ...
+        def generator(self) -> Any:
+            yield
+
+        async def async_generator(self) -> Any:
+            yield
+
+        @classmethod
+        def of_class(cls) -> None: ...
+        @staticmethod
+        def static() -> None: ...
+
+    yield Durable
+    with mock.patch.object(front_actor, "is_waiting", return_value=False):
+        yield type("Front", (front_actor._Front,), {"put": front_actor._actor_method(mock.Mock(), "put", 1)})
+    yield from (_find(f"{module}:{name}") for module, (name, _) in ACTORS.items())
+    yield from (_find(f"rayraft.ray.flows:{name}") for name in ("FlowDispatcher", "PoolWorker"))
+
+
+def sent_to_the_last_release() -> dict[str, Any]:
+    """Return what a process of the last release may have to unpickle during a rolling upgrade."""
+    released = json.loads((HERE / LAST_RELEASE[:7] / FILE).read_text())
+    names = [f"{module}:{name}" for module, each in (BETWEEN_VERSIONS | IN_DURABLE_STATES).items() for name in each]
+    sent = {name: _find(name) for name in (*names, *(name for kind in released.values() for name in kind))}
+    sent |= {name: getattr(rayraft, name) for name in rayraft.__all__}  # users' pickled code refers to them
+    sent |= {f"actor {cls.__name__}": ray.remote(cls).__ray_metadata__.modified_class for cls in actor_classes()}
+    return sent | {"step": _remote_function_for_step("step", None)._function}
+
+
+LOAD_IN_RELEASE = """
+import os, pickle, sys, ray, rayraft
+for name, data in pickle.load(sys.stdin.buffer).items():
+    try:
+        pickle.loads(data)
+    except (ImportError, AttributeError) as error:
+        if not name.isidentifier() or name in {"step", *rayraft.__all__}:  # or else it is a new public name
+            print(name, error)
+for name, module in [*sys.modules.items()]:  # an editable installation supplies the modules that the release lacks
+    if name.startswith("rayraft") and not (vars(module).get("__file__") or os.getcwd()).startswith(os.getcwd()):
+        print(name, "is not in the release")
+"""
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("module", BETWEEN_VERSIONS)
-def test_the_last_release_can_load_the_names_that_this_version_sends_it(module: str) -> None:
-    if not source_in_last_release("rayraft"):
+def test_the_last_release_can_load_what_this_version_sends_it(tmp_path: Path) -> None:
+    command = ["git", "archive", LAST_RELEASE, "rayraft"]
+    archive = subprocess.run(command, cwd=HERE.parents[1], capture_output=True, check=False)
+    if archive.returncode != 0:
         pytest.skip(f"the history of this copy does not go back to {LAST_RELEASE}")
-    for name in BETWEEN_VERSIONS[module]:
-        found = _find(f"{module}:{name}")
-        pickled_module, pickled_name = current_name(found.__module__, found.__qualname__)
-        assert re.search(rf"^(class|def|async def) {pickled_name}\b", source_in_last_release(pickled_module), re.M)
+    subprocess.run(["tar", "-x"], cwd=tmp_path, input=archive.stdout, check=True)
+    pickles = pickle.dumps({name: ray.cloudpickle.dumps(each) for name, each in sent_to_the_last_release().items()})
+    problems = subprocess.check_output([sys.executable, "-c", LOAD_IN_RELEASE], cwd=tmp_path, input=pickles)
+    assert not problems.decode().splitlines(), "see `stored_module` in rayraft/formats/stored_names.py"
 
 
 def _find(name: str) -> Any:
