@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from rayraft.formats.importer import install_stored_names as _install_stored_names
 from rayraft.util import lazy
+from rayraft.util.version_guard import VersionGuard as _VersionGuard
 
 # Type checkers read these imports, and the program reads the table below. A test keeps the two equal.
 if TYPE_CHECKING:
@@ -263,6 +264,7 @@ _MODULE_BY_NAME = {
 if not TYPE_CHECKING:  # to a type checker, a computed list would export nothing
     __all__ = sorted(_MODULE_BY_NAME.keys() - {"__version__"})
 
+_sys.meta_path.insert(0, _VersionGuard())
 _install_stored_names()
 if "uwsgi" in _sys.modules:  # it reads its hooks before an application may have connected
     from rayraft.util import uwsgi as _uwsgi

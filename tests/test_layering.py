@@ -1,9 +1,10 @@
-"""The rooms of the package: which may import from which, and that only one touches Ray.
+"""The rooms of the package: which may import from which, and which touch Ray.
 
 Between packages, every import counts, including those for type checkers and those inside functions.
 """
 
 import ast
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -40,18 +41,22 @@ MAY_IMPORT = {
     "archive": {"raft", "storage", "machine"},
     "replica": {"raft", "storage", "machine", "archive"},
     "client": {"raft", "machine"},
-    "coordination": {"machine", "client"},
-    "workflows": {"storage", "machine", "archive", "client", "coordination"},
     "sharding": {"machine", "client"},
-    "ray": {"raft", "links", "storage", "machine", "archive", "replica", "client", "coordination", "sharding"},
-    "gateway": {"raft", "links", "machine", "client"},
-    "lab": set[str](),
+    "ray": {"raft", "links", "storage", "machine", "archive", "replica", "client", "sharding"},
 }
-MAY_IMPORT["ray"] |= {"gateway", "workflows"}
-MAY_IMPORT["connecting"] = MAY_IMPORT["ray"] | {"ray"}  # only if it is given a name, or runs in a Ray cluster
-MAY_IMPORT["testing"] = MAY_IMPORT["ray"] | {"ray"}  # for the checks of `start`, which call nothing of Ray
-MAY_IMPORT["lab"] = MAY_IMPORT["ray"] | {"ray", "connecting"}
+MAY_IMPORT["connecting"] = MAY_IMPORT["ray"] | {"ray"}  # only if it is given a name
+CORE = {*MAY_IMPORT}
+FEATURES = {
+    "coordination": {"machine", "client"},
+    "workflows": {"storage", "machine", "archive", "client", "ray", "coordination"},
+    "gateway": {"raft", "links", "machine", "client", "sharding", "ray", "workflows"},
+    "durable_actors": {"machine", "client", "ray"},
+    "front_actor": {"machine", "client", "ray"},
+}
+MAY_IMPORT |= FEATURES
+MAY_IMPORT["testing"] = MAY_IMPORT["lab"] = {*MAY_IMPORT}
 MAY_IMPORT["bench"] = MAY_IMPORT["lab"] | {"lab"}
+MAY_IMPORT_RAY = ("ray/", "workflows/on_ray/", "gateway/actor.py", "durable_actors/", "front_actor/", "lab/", "bench/")
 
 
 def imported(source: str) -> Iterator[str]:
@@ -67,14 +72,15 @@ def imported(source: str) -> Iterator[str]:
             yield node.module or ""
 
 
-def wrong_imports(room: str, source: str) -> list[str]:
+def wrong_imports(path: str, source: str) -> list[str]:
+    room = room_of(path.removesuffix(".py").replace("/", "."))
     allowed = MAY_IMPORT[room] | ALWAYS | {room}
     wrong = []
     for module in imported(source):
         package, _, rest = module.partition(".")
         if package == "rayraft" and room_of(rest) not in allowed:
             wrong.append(module)
-        if package == "ray" and room not in ("ray", "lab", "bench"):
+        if package == "ray" and not path.startswith(MAY_IMPORT_RAY):
             wrong.append(module)
     return wrong
 
@@ -96,8 +102,16 @@ def named(file: Path) -> str:
 @pytest.mark.long
 @pytest.mark.parametrize("room", MAY_IMPORT)
 def test_each_package_imports_only_from_lower_layers(room: str) -> None:
-    wrong = {named(file): wrong_imports(room, file.read_text()) for file in files_of(room)}
+    wrong = {named(file): wrong_imports(named(file), file.read_text()) for file in files_of(room)}
     assert not {name: found for name, found in wrong.items() if found}
+
+
+@pytest.mark.long
+def test_the_core_imports_no_feature_and_names_their_modules_only_in_its_hooks() -> None:
+    assert not [room for room in CORE if MAY_IMPORT[room] & FEATURES.keys()]
+    quoted = re.compile(rf"""["']rayraft\.({"|".join(FEATURES)})\b""")
+    files = {named(file) for room in CORE for file in files_of(room) if quoted.search(file.read_text())}
+    assert files == {"util/hooks.py", "util/lazy.py"}
 
 
 def find_cycle(sources: dict[str, str]) -> list[str]:
@@ -170,7 +184,7 @@ def test_a_cycle_is_found_through_imports_for_typing_and_in_functions() -> None:
         "": "from rayraft.client.handle import Handle",
     }
     assert find_cycle(sources) == ["client", "ray", "rayraft"]
-    assert wrong_imports("client", sources["client.handle"]) == ["rayraft.ray.admin"]
+    assert wrong_imports("client/handle.py", sources["client.handle"]) == ["rayraft.ray.admin"]
 
 
 def test_every_package_has_a_layering_rule() -> None:
@@ -192,4 +206,4 @@ def test_layering_check_detects_an_import_from_a_higher_layer() -> None:
     source = (
         "import ray.exceptions\ndef f():\n    from rayraft.client import lane\nfrom rayraft.raft.log import RaftLog"
     )
-    assert sorted(wrong_imports("replica", source)) == ["ray.exceptions", "rayraft.client"]
+    assert sorted(wrong_imports("replica/replica.py", source)) == ["ray.exceptions", "rayraft.client"]

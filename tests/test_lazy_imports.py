@@ -5,8 +5,11 @@ import inspect
 import os
 import pickle
 import random
+import sys
+from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -39,6 +42,7 @@ def test_importing_rayraft_loads_only_stored_names_lazy_imports_and_fork_detecti
         assert {name.removeprefix("rayraft.") for name in loaded} == {
             "rayraft", "formats", "formats.api_names", "formats.importer", "formats.stored_names",
             "machine.fidelity.identity", "util", "util.lazy", "util.locks", "util.per_process",
+            "errors", "util.version_guard",
         }
         """)
 
@@ -68,19 +72,157 @@ def test_submodules_are_accessible_as_package_attributes_without_an_explicit_imp
         """)
 
 
+FEATURES = {"coordination", "durable_actors", "front_actor", "gateway", "workflows"}
+ASSERT_NO_FEATURE = f"""
+    loaded = [name for name in sys.modules if name.startswith("rayraft.") and name.split(".")[1] in {FEATURES}]
+    assert not loaded, loaded
+    """
+IN_A_WORKER = """
+    import atexit, ray
+    ray._private.worker.global_worker.mode = ray.WORKER_MODE
+    atexit.register(setattr, ray._private.worker.global_worker, "mode", None)
+    """
+
+
 @pytest.mark.long
-def test_rayraft_loads_eagerly_if_ray_is_already_imported() -> None:
+@pytest.mark.parametrize("start", ["import ray, rayraft", "import rayraft.ray.process.hosting.preload"])
+def test_a_driver_and_the_fork_server_load_the_whole_core_and_no_feature(start: str) -> None:
+    core = """
+        assert {"start", "KeyValue", "Coordinator", "DiskDict"} <= vars(rayraft).keys()
+        actors = {"rayraft.ray.control.supervisor", "rayraft.ray.process.service", "rayraft.ray.sharding.cluster"}
+        assert actors <= sys.modules.keys()
+        """
+    run(start, core, ASSERT_NO_FEATURE)
+
+
+@pytest.mark.long
+def test_a_worker_loads_only_the_client_until_it_needs_the_admin_interface() -> None:
+    program = """
+        import gc, rayraft
+        loaded = [name for name in sys.modules if name.startswith("rayraft.")]
+        assert len(loaded) <= 260 and "rocksdict" not in sys.modules, len(loaded)
+        assert gc.isenabled()
+        from rayraft.ray.admin.cluster import Cluster
+        assert Cluster("group", {}).operator()
+        assert "rayraft.ray.control.supervisor" in sys.modules
+        """
+    run(IN_A_WORKER, program, ASSERT_NO_FEATURE)
+
+
+def installed_copy(directory: Path) -> str:
+    """Return the start of a program that imports rayraft from a copy, whose version `upgrade()` changes."""
+    (package := directory / "rayraft").mkdir()
+    for each in PACKAGE.iterdir():
+        (package / each.name).symlink_to(each)
+    return f"""
+        import pathlib, pytest
+        sys.path.insert(0, {str(directory)!r})
+        def upgrade():
+            file = pathlib.Path({str(package / "versions.py")!r})
+            text = file.read_text().replace('__version__ = "', '__version__ = "9')
+            file.unlink()
+            file.write_text(text)
+        """
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("start", ["import rayraft", "import ray, rayraft"])
+def test_a_feature_is_refused_once_another_version_is_installed(tmp_path: Path, start: str) -> None:
+    program = """
+        lock, store = rayraft.Lock, rayraft.KeyValue
+        upgrade()
+        uses = [lambda: rayraft.Flow, lambda: rayraft.connect("rayraft://localhost:1/kv"), lambda: rayraft.Queue]
+        for use in uses:
+            with pytest.raises(rayraft.WrongVersion, match=r"because 9\\S+ has been installed since it started"):
+                use()
+        from rayraft.machine.marks import command  # a stored name has no file
+        assert not hasattr(rayraft, "missing") and rayraft.Semaphore
+        """
+    run(installed_copy(tmp_path), start, "rayraft.command", program, "assert 'rayraft.workflows' not in sys.modules")
+
+
+@pytest.mark.long
+def test_a_command_that_cannot_load_a_feature_stops_its_node_instead_of_failing(tmp_path: Path) -> None:
+    program = """
+        import ray, rayraft
+        from tests.machine.support import ObjectMachine, run
+        class Tracker:
+            @rayraft.command
+            def name_of(self, name):
+                return getattr(rayraft, name).__name__
+        machine = ObjectMachine(Tracker)
+        assert run(machine, "name_of", "Job") == "Job"
+        upgrade()
+        from tests.machine.support import encode_call, pack_calls
+        with pytest.raises(rayraft.ClassNotLoadable, match="rayraft restart"):
+            machine.apply(pack_calls([encode_call("name_of", ("Flow",), {})]))
+        """
+    run(installed_copy(tmp_path), program)
+
+
+@pytest.mark.long
+def test_loading_the_features_reads_no_clock_and_no_random_source() -> None:
+    """Otherwise a command would draw other values on the node that is the first to need a feature in it."""
     run("""
         import ray, rayraft
-        assert {*rayraft.__all__} <= vars(rayraft).keys()
-        actors = {"rayraft.workflows.on_ray.workers", "rayraft.ray.control.supervisor", "rayraft.ray.node"}
-        assert actors <= sys.modules.keys()
+        sources, seen = {"time", "time_ns", "monotonic", "perf_counter", "urandom", "random", "getrandbits"}, []
+        def record(frame, event, function):
+            if event == "c_call" and function.__name__ in sources:
+                seen.append(frame)
+        sys.setprofile(record)
+        for name in {*rayraft.__all__} - {"benchmark", "durable", "save"}:  # of no use in a command
+            getattr(rayraft, name)
+        sys.setprofile(None)
+        assert not seen, seen
+        """)
+
+
+def test_a_node_of_a_users_class_and_its_client_load_no_feature(start_group: Callable[..., Any]) -> None:
+    import ray
+
+    def loaded_packages() -> set[str]:
+        return {name.split(".")[1] for name in sys.modules if name.startswith("rayraft.")}
+
+    class Inspector:
+        @rayraft.query
+        def packages(self) -> set[str]:
+            return loaded_packages()
+
+        @rayraft.command
+        def touch(self) -> None: ...
+
+    @ray.remote(num_cpus=0, runtime_env={"env_vars": {"FRESH_WORKER": "1"}})
+    def use(handle: Any) -> tuple[set[str], set[str], bool]:
+        handle.touch()
+        return handle.packages(), loaded_packages(), "rocksdict" in sys.modules
+
+    in_node, in_client, has_server = ray.get(use.remote(start_group(Inspector, "lean", nodes=1)))
+    assert "replica" in in_node
+    assert not (in_node | in_client) & FEATURES
+    assert not has_server
+
+
+@pytest.mark.long
+def test_stored_source_of_the_coordinator_does_not_reach_features_that_load_later() -> None:
+    run("""
+        import ray, rayraft
+        from rayraft.machine.code.modules import Overlay, Source
+        with Overlay({"rayraft.machine.coordination.pools": Source("", "stored.py", False)}).installed():
+            rayraft.Flow, rayraft.Lock, rayraft.durable
+            from rayraft.workflows.on_ray.workers import SHARED_POOL
+            import rayraft.gateway.handles
         """)
 
 
 @pytest.mark.long
-def test_importing_the_node_preload_loads_the_whole_public_api_eagerly() -> None:
-    run("import rayraft.ray.process.hosting.preload", "assert {*rayraft.__all__} <= vars(rayraft).keys()")
+def test_a_forked_child_can_be_the_first_to_use_a_feature() -> None:
+    run("""
+        import os, ray, rayraft
+        if os.fork():
+            sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
+        from rayraft.workflows.engine.runtime import workflow_runtime
+        os._exit(0 if rayraft.Lock and ray.ObjectRef in workflow_runtime.backend.reference_types else 1)
+        """)
 
 
 SANDBOX_PROGRAM = """

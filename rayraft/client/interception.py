@@ -5,11 +5,12 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, cast
 
 from rayraft.client.hints import is_in_finalizer
 from rayraft.client.scope import WORKFLOW_SCOPE as WORKFLOW_SCOPE
 from rayraft.client.waiting import SyncAndAsyncMethod, SyncOrAsync, Waitable, WaitGenerator, sync_and_async
+from rayraft.errors import BadCall
 
 if TYPE_CHECKING:
     from rayraft.client.idempotency import IdempotencyKey
@@ -92,6 +93,22 @@ def caller_interceptor() -> Interceptor | None:
         return None
     interceptor = current_interceptor()
     return None if interceptor is None or is_in_finalizer() else interceptor
+
+
+def not_in_workflows[Function: Callable[..., Any]](operation: Function) -> Function:
+    """Make a workflow function's call to an operation raise BadCall, because no history records it."""
+
+    @functools.wraps(operation)
+    def checked(*args: Any, **kwargs: Any) -> Any:
+        recorder: Any = current_interceptor()
+        if recorder is not None and recorder.rules.refuses_administration:
+            raise BadCall(
+                f"a workflow function cannot call {operation.__name__}(), because every replay would repeat it. Call "
+                "it in a function that is decorated with @rayraft.step"
+            )
+        return operation(*args, **kwargs)
+
+    return cast("Function", checked)
 
 
 def intercepted(call: ObjectCall) -> WaitGenerator[Any]:

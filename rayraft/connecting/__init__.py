@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, overload
 from rayraft.client.config import ClientConfig, check_timeout
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, check_handle_class
 from rayraft.errors import BadConfiguration
-from rayraft.gateway.url import is_url, parse_url
 from rayraft.machine.user_class import unwrap_user_class
+from rayraft.util.hooks import gateway_client
 from rayraft.util.lazy import import_ray
 from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
 from rayraft.util.portability import reject_on_windows
@@ -76,14 +76,10 @@ def connect(
     """
     timeout = to_seconds(timeout)
     cls = None if machine is None else unwrap_user_class(machine)
-    if is_url(name):
-        from rayraft.gateway.handles import connect_to_url
-        from rayraft.gateway.tokens import Credentials
-
+    if isinstance(name, str) and "://" in name:  # a group's name cannot contain a slash
         check_timeout(timeout)
-        address, name = parse_url(name)
-        credentials = Credentials.of(token, ca_file, token_file)
-        return check_handle_class(cls, connect_to_url(address, name, credentials, config or ClientConfig(), timeout))
+        handle = gateway_client().connect_to_url(name, token, token_file, ca_file, config or ClientConfig(), timeout)
+        return check_handle_class(cls, handle)
     if token is not None or token_file is not None or ca_file is not None:
         raise BadConfiguration(
             f"token, token_file and ca_file apply to a gateway's URL, but {name!r} is a name. Use "

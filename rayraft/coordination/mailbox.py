@@ -13,14 +13,14 @@ from contextvars import ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from rayraft.client.client import CLOSED_MESSAGE, Client, KeepAlive, wait_for_pending_commands
+from rayraft.client.client import CLOSED_MESSAGE, Client, KeepAlive
 from rayraft.client.durability import QUORUM
 from rayraft.client.handle import Handle, group_of, provider_of, timeout_of, waits_for_archive
 from rayraft.client.process.identity import this_process
-from rayraft.client.process.process_exit import ExitStage, call_at_exit, run_with_timeout
+from rayraft.client.process.process_exit import run_with_timeout
 from rayraft.client.requests.node_errors import copy_error
 from rayraft.client.results import Result
-from rayraft.client.started import Withdrawal, finish_withdrawals
+from rayraft.client.started import Withdrawal
 from rayraft.client.waiting import (
     MIN_REPLY_TIMEOUT_SECONDS,
     LazyCall,
@@ -48,6 +48,7 @@ from rayraft.machine.coordination.holdings import RUN_OWNER
 from rayraft.machine.coordination.places import batch_of
 from rayraft.machine.pickling.portable import first_string
 from rayraft.machine.wire.spare_polls import spare_poll
+from rayraft.util.hooks import holding_releasers
 from rayraft.util.locks import new_lock
 from rayraft.util.per_process import PerProcess, current_process, per_process_lock
 
@@ -521,9 +522,8 @@ def _deferred_callbacks() -> queue.SimpleQueue[tuple[float, Callable[[], None]]]
     return callbacks
 
 
-def release_all_holdings(applies_to: Callable[[Handle], bool] = lambda coordinator: True) -> None:
-    """Leave every wait queue and release every holding, for a process exit that the group cannot detect."""
-    finish_withdrawals()
+@holding_releasers.append
+def _release_all_holdings(applies_to: Callable[[Handle], bool]) -> None:
     mailboxes = [mailbox for mailbox in [*_mailboxes()] if applies_to(mailbox.coordinator)]
 
     def release() -> None:
@@ -533,16 +533,6 @@ def release_all_holdings(applies_to: Callable[[Handle], bool] = lambda coordinat
 
     if mailboxes:
         run_with_timeout(release, "releasing this process's locks and jobs")
-
-
-def release_holdings_at_exit() -> None:
-    """Call this in a process outside the cluster, where no machine can confirm that it has exited."""
-
-    def release(event: str) -> None:
-        release_all_holdings()
-        wait_for_pending_commands(event)
-
-    call_at_exit(ExitStage.RELEASE_HOLDINGS, release)
 
 
 def request_many(

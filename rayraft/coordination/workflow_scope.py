@@ -4,14 +4,12 @@ Locks and queues reach the workflow engine only through `RunRecorder`, because t
 """
 
 import asyncio
-import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 from rayraft.client.interception import current_interceptor
 from rayraft.client.waiting import WaitGenerator
 from rayraft.coordination.held import Holding, HoldingRequest
-from rayraft.errors import BadCall
 
 HoldingT = TypeVar("HoldingT", bound=Holding)
 
@@ -75,19 +73,3 @@ def is_next_step_recorded() -> bool:
     """Return whether the caller is a workflow with recorded calls that is about to replay a step."""
     recorder = current_recorder()
     return recorder is not None and recorder.is_next_step_recorded()
-
-
-def not_in_workflows[Function: Callable[..., Any]](operation: Function) -> Function:
-    """Make a workflow function's call to an operation raise BadCall, because no history records it."""
-
-    @functools.wraps(operation)
-    def checked(*args: Any, **kwargs: Any) -> Any:
-        recorder = current_recorder()
-        if recorder is not None and recorder.rules.refuses_administration:
-            raise BadCall(
-                f"a workflow function cannot call {operation.__name__}(), because every replay would repeat it. Call "
-                "it in a function that is decorated with @rayraft.step"
-            )
-        return operation(*args, **kwargs)
-
-    return cast("Function", checked)

@@ -7,7 +7,7 @@ To move a released module, add a row to `MOVED`. To move or rename one class or 
 The tables map stored names to current ones, relative to the package.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from importlib import import_module
@@ -323,6 +323,7 @@ MOVED_MEMBERS = {
     "machine.former:formerly": "machine.code.former_names:renamed_from",
     "machine.moment:after_end": "machine.api.context:on_process_exit",
     "machine.travelling:make_cached": "machine.pickling.by_value:make_cached",
+    "ray.cluster:Passed": "ray.client.passed:Passed",
     "ray.connecting:connect": "connecting:connect",
     "ray.durable.values:load_reference": "ray.durable.references:load_reference",
     "ray.durable.values:the_actor": "ray.durable.reducers:the_actor",
@@ -411,7 +412,8 @@ def stored_module(module: str) -> str:
     return import_module(_renamed(module, _STORED_MODULES, _STORED_PACKAGES)).__name__
 
 
-def pickled_under_stored_name[Named](named: Named) -> Named:
+def pickled_under_stored_name[Named: Callable[..., Any]](named: Named) -> Named:
     """Keep pickling a class or function under its stored module, because readers match that name as text."""
-    named.__module__ = stored_module(named.__module__)
+    module, _ = stored_name(named.__module__, named.__qualname__)
+    named.__module__ = stored_module(module)
     return named

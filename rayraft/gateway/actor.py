@@ -43,6 +43,7 @@ from rayraft.ray.private import is_ray_worker
 from rayraft.ray.sharding.cluster import ShardedCluster
 from rayraft.ray.spec import explain_no_reply
 from rayraft.sharding.layout import check_group_name
+from rayraft.util.lazy import load_workflows
 from rayraft.workflows.on_ray import workers
 from rayraft.workflows.on_ray.actors import was_restarted
 
@@ -60,6 +61,7 @@ class RayDirectory:
     """Implements `rayraft.gateway.upstreams.GroupDirectory` for this Ray cluster."""
 
     def __init__(self) -> None:
+        load_workflows()  # now, because a gateway serves throughout a rolling upgrade
         self._coordinators: dict[Target, tuple[Handle, float]] = {}  # each with the time at which it expires
 
     def names(self) -> set[str]:

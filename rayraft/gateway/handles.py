@@ -21,10 +21,10 @@ from rayraft.client.handle import (
     timeout_of,
 )
 from rayraft.client.other_python import load_routes
+from rayraft.client.process.holdings import release_holdings_at_exit
 from rayraft.client.process.pool import PooledClientProvider, can_pool
 from rayraft.client.process.shared_clients import ClientKey, has_shared_client, hold_shared_client
 from rayraft.client.waiting import MIN_REPLY_TIMEOUT_SECONDS
-from rayraft.coordination.mailbox import release_holdings_at_exit
 from rayraft.errors import BadConfiguration, GatewayError, NoSuchGroup
 from rayraft.formats.stored_names import stored_module
 from rayraft.gateway import keepalive
@@ -41,7 +41,7 @@ from rayraft.gateway.protocol import (
     Target,
 )
 from rayraft.gateway.tokens import Credentials
-from rayraft.gateway.url import GatewayAddress
+from rayraft.gateway.url import GatewayAddress, parse_url
 from rayraft.machine.pickling.arguments import SealedArguments
 from rayraft.machine.sharding.routing_table import decode_table
 from rayraft.raft.types import NodeId
@@ -61,8 +61,10 @@ _known_credentials: dict[GatewayAddress, Credentials] = {}  # the last ones that
 
 
 def connect_to_url(
-    address: GatewayAddress, name: str, credentials: Credentials, config: ClientConfig, timeout_s: float
+    url: str, token: str | None, token_file: Any, ca_file: Any, config: ClientConfig, timeout_s: float
 ) -> Handle:
+    address, name = parse_url(url)
+    credentials = Credentials.of(token, ca_file, token_file)
     address = credentials.attach_paths(address)
     connection = connection_to(address, credentials)
     found = connection.request(Describe(Target(name)), Description, max(timeout_s, MIN_REPLY_TIMEOUT_SECONDS))

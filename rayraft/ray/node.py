@@ -1,23 +1,27 @@
-"""The node actor: a frozen facade over `rayraft.ray.process.service.NodeService`."""
+"""The node actor: a frozen facade over `rayraft.ray.process.service.NodeService`.
+
+Every client that looks a node up loads this class, so only its constructor imports the server.
+"""
+
+from __future__ import annotations  # Ray reads the signatures
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import ray
 
-from rayraft.machine.ambient.output import use_log_levels
-from rayraft.machine.code.fingerprint import Code
-from rayraft.machine.code.migration import NewAttributes, UnpicklableAttributes
-from rayraft.raft.types import Entry, NodeId, SnapshotMeta
-from rayraft.ray.discovery.link_offers import Offer
-from rayraft.ray.machines.placement import Place
 from rayraft.ray.private import is_ray_worker
-from rayraft.ray.process.exits import guard_process_exits
-from rayraft.ray.process.runtime import Runtime
-from rayraft.ray.process.service import NodeService
-from rayraft.ray.spec import ArchiveSeed, NodeReport, NodeSpec
-from rayraft.replica.memory.heap import start_freezing
-from rayraft.storage.backup import BackupHeader
+from rayraft.util.lazy import load_core
+
+if TYPE_CHECKING:
+    from rayraft.machine.code.fingerprint import Code
+    from rayraft.machine.code.migration import NewAttributes, UnpicklableAttributes
+    from rayraft.raft.types import Entry, NodeId, SnapshotMeta
+    from rayraft.ray.discovery.link_offers import Offer
+    from rayraft.ray.machines.placement import Place
+    from rayraft.ray.process.runtime import Runtime
+    from rayraft.ray.spec import ArchiveSeed, NodeReport, NodeSpec
+    from rayraft.storage.backup import BackupHeader
 
 Method = TypeVar("Method", bound=Callable[..., Any])
 
@@ -41,6 +45,12 @@ class Node:
     """
 
     def __init__(self, spec: NodeSpec, runtime: Runtime | None = None, *machine: bytes) -> None:
+        load_core()
+        from rayraft.machine.ambient.output import use_log_levels
+        from rayraft.ray.process.exits import guard_process_exits
+        from rayraft.ray.process.service import NodeService
+        from rayraft.replica.memory.heap import start_freezing
+
         if is_ray_worker():
             guard_process_exits(ray.get_runtime_context().get_actor_id())
             use_log_levels(spec.log_levels)

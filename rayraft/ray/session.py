@@ -9,7 +9,6 @@ from typing import Any
 import ray
 
 from rayraft.errors import BadCall, ClientClosed, NoSuchGroup, RayraftError
-from rayraft.ray.admin.actors import FAIL_FAST_ENV
 from rayraft.ray.client.connection import (
     current_connection,
     disconnected_error,
@@ -20,6 +19,9 @@ from rayraft.ray.context import check_not_forked, check_reachable, was_connected
 from rayraft.ray.embedding import connect_lock, init_ray, preserve_env_vars
 from rayraft.ray.machines.storage_checks import RAY_SESSION_NAME_PATTERN
 from rayraft.ray.private import driver_pid, is_ray_client, set_uv_run_hook
+
+# Makes a call to a dead process fail immediately instead of after a second or two.
+FAIL_FAST_ENV = {"RAY_timeout_ms_task_wait_for_death_info": "0"}
 
 OBJECT_STORE_BYTES = 256 << 20  # rayraft stores nothing there
 _parent_ray_address = ""

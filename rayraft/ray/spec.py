@@ -4,9 +4,8 @@ import enum
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
-from rayraft.archive.restoring import RestorePoint
 from rayraft.errors import RayraftError
 from rayraft.machine.pickling.arguments import SealedArguments
 from rayraft.raft.types import NO_NODE, Entry, NodeId
@@ -16,6 +15,9 @@ from rayraft.ray.wire import OLDEST_PROTOCOL, PROTOCOL_VERSION
 from rayraft.replica import ReplicaConfig, ReplicaStatus
 from rayraft.storage.guards.identity import Identity
 from rayraft.versions import between_versions
+
+if TYPE_CHECKING:  # every client loads this module
+    from rayraft.archive.restoring import RestorePoint
 
 NODE_EXITED = "its process has exited; Ray restarts it once its machine is up, or it moves with its disk"
 SUPERVISOR_EXITED = "its process has exited; Ray restarts it, on another machine if its own is lost"

@@ -15,6 +15,10 @@ from rayraft.errors import RayraftError
 from rayraft.machine.sharding.routing_table import Table
 from rayraft.util.locks import new_lock
 
+# Queries to all shards run only between moves, so a pause follows each. It is a share of a quick move's duration, and
+# nearly all of a slow one's: calls have piled up behind its work, or need slow round trips of their own.
+MIN_PAUSE_SHARE, QUICK_MOVE_SECONDS = 0.25, 0.1
+
 SHARING_SECONDS = 0.1  # a burst of commands shares one hold
 MAX_HOLD_SECONDS = 300.0  # the longest that a dead client delays a reshard
 POLL_SECONDS = 1.0

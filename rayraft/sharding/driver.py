@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 from rayraft.errors import BadCall, BadConfiguration, RayraftError, WrongVersion
 from rayraft.machine.calls import decode_node_error, encode_node_error
-from rayraft.machine.sharding.commands import REPORT_RESHARD, ROUTING_TABLE
+from rayraft.machine.sharding.commands import REPORT_RESHARD
 from rayraft.machine.sharding.reshard_request import DONE, INTERRUPTED, REFUSED, ReshardRequest, decode_request
-from rayraft.machine.sharding.routing_table import Table
+from rayraft.machine.sharding.routing_table import ROUTING_TABLE, Table
 from rayraft.sharding.operations import ShardCommand
 
 REPORT_SECONDS = 1.0  # each report renews the lease

@@ -7,9 +7,9 @@ from typing import Any, NamedTuple
 from msgspec import structs
 
 from rayraft.errors import LostDisk, WrongDirectory
-from rayraft.machine.sharding.commands import DESCRIBE_SHARD, IDENTIFY_SHARD, MANIFEST, ROUTING_TABLE
+from rayraft.machine.sharding.commands import DESCRIBE_SHARD, IDENTIFY_SHARD, MANIFEST
 from rayraft.machine.sharding.manifest import ObjectManifest, Phase, decode_manifest, encode_manifest
-from rayraft.machine.sharding.routing_table import decode_table
+from rayraft.machine.sharding.routing_table import ROUTING_TABLE, decode_table
 from rayraft.sharding.operations import Plan, ShardCommand
 
 type NewId = Callable[[], str]

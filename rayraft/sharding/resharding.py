@@ -10,11 +10,18 @@ from typing import Any, Final
 
 from rayraft.errors import BadCall, BadConfiguration, RayraftError
 from rayraft.machine.sharding.attributes.commands import MERGE_ATTRIBUTES, AttributeSurvey
-from rayraft.machine.sharding.commands import ASSIGN_SHARD, FINISH_MOVES, HOLD_TABLE, ROUTING_TABLE
+from rayraft.machine.sharding.commands import ASSIGN_SHARD, FINISH_MOVES
 from rayraft.machine.sharding.moves.commands import PREPARE_RESHARD, Readiness, decode_readiness
 from rayraft.machine.sharding.routes import HASH_SLOT_COUNT
-from rayraft.machine.sharding.routing_table import Table, decode_table, encode_table
+from rayraft.machine.sharding.routing_table import (
+    HOLD_TABLE,
+    ROUTING_TABLE,
+    Table,
+    decode_stored_table,
+    encode_table,
+)
 from rayraft.sharding.attributes import attribute_obstacle, seed_shard, sharing_obstacle, survey_shards
+from rayraft.sharding.broadcast_fence import MIN_PAUSE_SHARE, QUICK_MOVE_SECONDS
 from rayraft.sharding.manifest import (
     NewId,
     ensure_manifest,
@@ -32,9 +39,6 @@ FIRST_MOVE_HASH_SLOTS: Final = 8
 TARGET_MOVE_SECONDS: Final = 0.05
 # Added for each idempotency key, because both shards go through all of theirs in a move of any size.
 SECONDS_PER_IDEMPOTENCY_KEY: Final = 2e-6
-# Queries to all shards run only between moves, so a pause follows each. It is a share of a quick move's duration, and
-# nearly all of a slow one's: calls have piled up behind its work, or need slow round trips of their own.
-MIN_PAUSE_SHARE, QUICK_MOVE_SECONDS = 0.25, 0.1
 INDEX_BATCH_SECONDS: Final = 0.002  # a batch of keys grows by `INDEX_BATCH_KEYS` for each such span of latency
 MAX_INDEX_BATCHES: Final = 25
 # Moves below both of these take a shard a few milliseconds, and smaller ones are no faster.
@@ -49,11 +53,6 @@ MAX_SURVEYS: Final = 3  # settings differ between shards while a command to all 
 
 type ReshardPlan = Generator[ShardCommand | StartShards | Pause, Any, Table]
 type ProgressCallback = Callable[[Table], None]
-
-
-def decode_stored_table(data: bytes, groups: int) -> Table:
-    """Decode the routing table stored by the first shard. ``groups`` is the initial number of shards."""
-    return decode_table(data) if data else Table.first(groups)
 
 
 def reshard(

@@ -30,12 +30,17 @@ from rayraft.machine.calls import (
     freeze_result,
     without_envelopes,
 )
-from rayraft.machine.sharding.commands import HOLD_TABLE, ROUTING_TABLE
 from rayraft.machine.sharding.routes import Route, find_route, slot_for_key
-from rayraft.machine.sharding.routing_table import SLOT_IN_TRANSIT, Move, Table
+from rayraft.machine.sharding.routing_table import (
+    HOLD_TABLE,
+    ROUTING_TABLE,
+    SLOT_IN_TRANSIT,
+    Move,
+    Table,
+    decode_stored_table,
+)
 from rayraft.machine.sharding.shard import BROADCAST_CALL, Elsewhere
-from rayraft.sharding.broadcast_fence import BroadcastFence, Release
-from rayraft.sharding.resharding import MIN_PAUSE_SHARE, decode_stored_table
+from rayraft.sharding.broadcast_fence import MIN_PAUSE_SHARE, BroadcastFence, Release
 from rayraft.util.per_process import PerProcess, current_process, reset_after_fork
 
 log = logging.getLogger("rayraft")

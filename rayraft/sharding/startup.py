@@ -22,9 +22,9 @@ from rayraft.errors import (
     WrongArchive,
     WrongDirectory,
 )
-from rayraft.machine.sharding.commands import ASSIGN_SHARD, IDENTIFY_SHARD, ROUTING_TABLE
+from rayraft.machine.sharding.commands import ASSIGN_SHARD, IDENTIFY_SHARD
 from rayraft.machine.sharding.manifest import ObjectManifest, Phase
-from rayraft.machine.sharding.routing_table import Table
+from rayraft.machine.sharding.routing_table import ROUTING_TABLE, Table, decode_stored_table
 from rayraft.sharding.layout import ShardLayout
 from rayraft.sharding.manifest import (
     NewId,
@@ -38,7 +38,6 @@ from rayraft.sharding.manifest import (
     swap_manifest,
 )
 from rayraft.sharding.operations import Plan, ShardCommand
-from rayraft.sharding.resharding import decode_stored_table
 from rayraft.sharding.trimming import trim_new_shards, trim_shards
 
 MAX_ALIGNMENT_ROUNDS: Final = 10  # shards that change in every round are being resharded, which needs them to agree

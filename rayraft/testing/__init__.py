@@ -11,4 +11,4 @@ reject_on_windows("rayraft.testing")
 from rayraft.testing.sandbox import Sandbox  # noqa: E402
 
 __all__ = ["Sandbox"]
-load_available()  # as on a node, a command must not be the first to import a part of rayraft
+load_available(with_features=True)  # a command must not be the first to import a part of rayraft

@@ -10,7 +10,8 @@ import pytest
 
 import rayraft
 from rayraft.client.handle import client_of
-from rayraft.coordination.mailbox import Mailbox, release_all_holdings
+from rayraft.client.process.holdings import release_all_holdings
+from rayraft.coordination.mailbox import Mailbox
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed, LockLost, NoSuchGroup, StaleFence, WrongGroup
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.util.uptime import uptime

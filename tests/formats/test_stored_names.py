@@ -46,7 +46,8 @@ def test_the_stored_name_of_a_moved_module_has_the_same_contents() -> None:
 def test_moved_member_loads_and_hashes_under_its_stored_name(row: str) -> None:
     module, name = row.split(":")
     loaded = pickle.loads(f"crayraft.{module}\n{name}\n.".encode())
-    assert f"{loaded.__module__}:{loaded.__qualname__}" == f"rayraft.{MOVED_MEMBERS[row]}"
+    current_module, current = MOVED_MEMBERS[row].split(":")
+    assert loaded is getattr(import_module(f"rayraft.{current_module}"), current)
     assert hashed_name(loaded) == f"rayraft.{module}.{name}"
 
 

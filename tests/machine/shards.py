@@ -12,11 +12,11 @@ import pytest
 from rayraft.errors import RayraftError
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.sharding import shard as shard_module
-from rayraft.machine.sharding.commands import ASSIGN_SHARD, ROUTING_TABLE
+from rayraft.machine.sharding.commands import ASSIGN_SHARD
 from rayraft.machine.sharding.routes import HASH_SLOT_COUNT, slot_for_key
-from rayraft.machine.sharding.routing_table import SLOT_IN_TRANSIT, Table
+from rayraft.machine.sharding.routing_table import ROUTING_TABLE, SLOT_IN_TRANSIT, Table, decode_stored_table
 from rayraft.sharding.operations import Concurrently, Operation, ShardCommand, StartShards, Steps
-from rayraft.sharding.resharding import abort_move, decode_stored_table, reshard_concurrently
+from rayraft.sharding.resharding import abort_move, reshard_concurrently
 from tests.machine.support import ask, restored, run, saved
 
 

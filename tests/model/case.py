@@ -12,10 +12,10 @@ from rayraft.errors import BadCall, BadConfiguration, UpgradeFailed
 from rayraft.lab.simulation.run import gc_disabled
 from rayraft.machine.sharding.commands import ASSIGN_SHARD
 from rayraft.machine.sharding.routes import slot_for_key
-from rayraft.machine.sharding.routing_table import SLOT_IN_TRANSIT, Table
+from rayraft.machine.sharding.routing_table import SLOT_IN_TRANSIT, Table, decode_stored_table
 from rayraft.machine.sharding.shard import Elsewhere
 from rayraft.sharding.operations import Concurrently, Operation, ShardCommand, StartShards, Steps
-from rayraft.sharding.resharding import abort_move, decode_stored_table, reshard_concurrently
+from rayraft.sharding.resharding import abort_move, reshard_concurrently
 from tests.machine.shards import drive
 from tests.model.groups import Group, Snapshot
 from tests.model.processes import separate_processes

@@ -7,11 +7,10 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from rayraft.machine.sharding.commands import ASSIGN_SHARD, HOLD_TABLE, REPORT_RESHARD, RESHARD_REQUEST, ROUTING_TABLE
+from rayraft.machine.sharding.commands import ASSIGN_SHARD, REPORT_RESHARD, RESHARD_REQUEST
 from rayraft.machine.sharding.reshard_request import ReshardRequest
-from rayraft.machine.sharding.routing_table import encode_table
+from rayraft.machine.sharding.routing_table import HOLD_TABLE, ROUTING_TABLE, decode_stored_table, encode_table
 from rayraft.raft.types import Entry
-from rayraft.sharding.resharding import decode_stored_table
 from tests.machine.support import saved
 from tests.replica.support import Caller, Group
 from tests.sharding.support import Diary

@@ -14,8 +14,9 @@ from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.pickling.state import object_state
 from rayraft.machine.sharding.commands import ASSIGN_SHARD
 from rayraft.machine.sharding.routes import initial_shard_for_slot, slot_for_key
+from rayraft.machine.sharding.routing_table import decode_stored_table
 from rayraft.sharding.operations import ShardCommand, run_plan
-from rayraft.sharding.resharding import decode_stored_table, reshard
+from rayraft.sharding.resharding import reshard
 from rayraft.sharding.startup import find_stale_shards
 from tests.machine.support import ask, run
 

@@ -10,9 +10,9 @@ import pytest
 from rayraft.client.durability import QUORUM
 from rayraft.errors import CommandTimeout
 from rayraft.machine.calls import encode_call
-from rayraft.machine.sharding.commands import HOLD_TABLE
 from rayraft.machine.sharding.moves.commands import BEGIN_SENDING, DECIDE_MOVE
 from rayraft.machine.sharding.routes import slot_for_key
+from rayraft.machine.sharding.routing_table import HOLD_TABLE
 from rayraft.machine.wire.requests import FRAGMENT_RULES
 from rayraft.sharding.handle import ShardedHandle
 from rayraft.sharding.operations import ShardCommand

@@ -17,10 +17,11 @@ from rayraft.machine.sharding.reshard_request import (
     ReshardRequest,
     decode_request,
 )
+from rayraft.machine.sharding.routing_table import decode_stored_table
 from rayraft.ray.process.observer import describe_reshard_changes
 from rayraft.sharding.driver import ReshardDriver, error_of
 from rayraft.sharding.operations import Concurrently, ShardCommand, StartShards, run_plan
-from rayraft.sharding.resharding import decode_stored_table, reshard_concurrently, undo_reshard
+from rayraft.sharding.resharding import reshard_concurrently, undo_reshard
 from tests.sharding.support import Spread, spread
 from tests.sharding.test_resharding import PEOPLE
 

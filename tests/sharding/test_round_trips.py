@@ -9,15 +9,7 @@ import pytest
 from msgspec.msgpack import encode
 
 from rayraft.machine.sharding.attributes.commands import READ_SEED, SURVEY_ATTRIBUTES, AttributeSurvey
-from rayraft.machine.sharding.commands import (
-    ASSIGN_SHARD,
-    DESCRIBE_SHARD,
-    FINISH_MOVES,
-    HOLD_TABLE,
-    IDENTIFY_SHARD,
-    MANIFEST,
-    ROUTING_TABLE,
-)
+from rayraft.machine.sharding.commands import ASSIGN_SHARD, DESCRIBE_SHARD, FINISH_MOVES, IDENTIFY_SHARD, MANIFEST
 from rayraft.machine.sharding.moves.commands import (
     BEGIN_SENDING,
     PREPARE_RESHARD,
@@ -27,15 +19,10 @@ from rayraft.machine.sharding.moves.commands import (
     Readiness,
 )
 from rayraft.machine.sharding.moves.state import MOVED, RECEIVED, SENDING
-from rayraft.machine.sharding.routing_table import decode_table
+from rayraft.machine.sharding.routing_table import HOLD_TABLE, ROUTING_TABLE, decode_table
+from rayraft.sharding.broadcast_fence import QUICK_MOVE_SECONDS
 from rayraft.sharding.operations import CommandTimer, Concurrently, Pause, ShardCommand
-from rayraft.sharding.resharding import (
-    MAX_MOVE_BYTES,
-    QUICK_MOVE_SECONDS,
-    SMALL_MOVE_BYTES,
-    TARGET_MOVE_SECONDS,
-    reshard_concurrently,
-)
+from rayraft.sharding.resharding import MAX_MOVE_BYTES, SMALL_MOVE_BYTES, TARGET_MOVE_SECONDS, reshard_concurrently
 from rayraft.sharding.router import _poll_delay
 from tests.planted import caught_by
 

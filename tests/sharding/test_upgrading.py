@@ -11,10 +11,10 @@ import rayraft
 from rayraft.errors import BadConfiguration, UpgradeFailed
 from rayraft.machine.code.classes import pack_class
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
-from rayraft.machine.sharding.commands import ASSIGN_SHARD, FINISH_MOVES, ROUTING_TABLE
+from rayraft.machine.sharding.commands import ASSIGN_SHARD, FINISH_MOVES
 from rayraft.machine.sharding.manifest import decode_manifest
 from rayraft.machine.sharding.rollout import for_single_group
-from rayraft.machine.sharding.routing_table import Table, decode_table, encode_table
+from rayraft.machine.sharding.routing_table import ROUTING_TABLE, Table, decode_table, encode_table
 from rayraft.sharding.manifest import ensure_manifest
 from rayraft.sharding.operations import Plan, ShardCommand
 from rayraft.sharding.upgrading import AbortMove, ApplyUpgrade, ReadClasses, finish_upgrade, upgrade

@@ -18,10 +18,10 @@ from rayraft.lab.simulation.plan import Feature, random_stream
 from rayraft.lab.simulation.world import World
 from rayraft.machine.calls import encode_call, unwrap_result
 from rayraft.machine.sharding.routes import slot_for_key
-from rayraft.machine.sharding.routing_table import Table
+from rayraft.machine.sharding.routing_table import Table, decode_stored_table
 from rayraft.machine.wire.requests import Consistency, RequestKey
 from rayraft.sharding.operations import Pause, ShardCommand, StartShards
-from rayraft.sharding.resharding import ReshardPlan, decode_stored_table, reshard
+from rayraft.sharding.resharding import ReshardPlan, reshard
 
 if TYPE_CHECKING:
     from rayraft.lab.simulation.run import Simulation

@@ -239,7 +239,7 @@ class Overlay:
         if self.is_installed:
             return
         uninstall_overlay()
-        load_available()
+        load_available(with_features=any(name.startswith(COORDINATION_PACKAGE) for name in self.sources))
         Overlay.current = self
         self._shadowed_modules = self._imported_modules()
         if self._modules is None:

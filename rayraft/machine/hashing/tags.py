@@ -10,12 +10,12 @@ from typing import Any
 from rayraft.machine.checks.packages import InstalledPackages
 from rayraft.machine.disk.disk_dict import stored_table_of
 from rayraft.machine.disk.rows import RowStore
+from rayraft.machine.hashing import UNTAGGED as UNTAGGED
 from rayraft.machine.hashing.content import state_content
 from rayraft.machine.hashing.images import ImageFinder, may_make_image
 
 DIGEST_SCHEME = 3  # increment this whenever `content_digest` changes for any value
 _SCHEME_WITH_PICKLED_ENUMS = 2  # it differs from scheme 3 only where Python pickles enums by name
-UNTAGGED = ""  # rayraft's own classes, and logged digests that predate tags
 # Replaces `UNTAGGED` for a state with enum members, because untagged digests in old logs may hash them by name.
 ENUMS_TAG = f"{DIGEST_SCHEME}:enums"
 FOREIGN_ROWS = "+foreign-rows"  # the suffix of a tag if stored rows were hashed under another tag

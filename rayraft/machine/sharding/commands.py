@@ -11,20 +11,17 @@ from rayraft.machine.disk.rows import RowStore
 from rayraft.machine.sharding.manifest import decode_manifest, encode_manifest
 from rayraft.machine.sharding.reshard_request import decode_request
 from rayraft.machine.sharding.rollout import check_table_change
-from rayraft.machine.sharding.routing_table import decode_table
+from rayraft.machine.sharding.routing_table import HOLD_TABLE, ROUTING_TABLE, decode_table
 from rayraft.machine.sharding.shard import Shard
 from rayraft.machine.wire.requests import ACTOR_RULES
 
 ASSIGN_SHARD: Final = "__rayraft_shard__"  # assigns a shard number to a group
-ROUTING_TABLE: Final = "__rayraft_table__"  # as a command, replaces the routing table; as a query, returns it
 MANIFEST: Final = "__rayraft_manifest__"  # as a command, replaces the manifest; as a query, returns it
 IDENTIFY_SHARD: Final = "__rayraft_identify_shard__"  # sets a shard's object ID and shard ID
 DESCRIBE_SHARD: Final = "__rayraft_describe_shard__"  # a query for a shard's assignment and IDs
 FINISH_MOVES: Final = "__rayraft_forget__"  # discards a shard's data for completed moves
 RESHARD_REQUEST: Final = "__rayraft_reshard__"  # as a command, submits a `ReshardRequest`; as a query, returns it
 REPORT_RESHARD: Final = "__rayraft_report_reshard__"  # takes or renews the lease of its driver
-# As a command, sets or releases a hold (`rayraft.sharding.broadcast_fence`); as a query, counts the holds.
-HOLD_TABLE: Final = "__rayraft_hold__"
 
 
 def bind_shard_commands(services: Services, rows: RowStore) -> dict[str, Callable[..., Any]]:

@@ -6,12 +6,16 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from itertools import islice
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
 from rayraft.machine.sharding.moves.state import ABORTED, MOVED, TARGET_PHASES
 from rayraft.machine.sharding.routes import HASH_SLOT_COUNT, initial_shard_for_slot
+
+ROUTING_TABLE: Final = "__rayraft_table__"  # as a command, replaces the routing table; as a query, returns it
+# As a command, sets or releases a hold (`rayraft.sharding.broadcast_fence`); as a query, counts the holds.
+HOLD_TABLE: Final = "__rayraft_hold__"
 
 SLOT_IN_TRANSIT = -1  # the owner of a slot that is in transit between shards
 
@@ -167,3 +171,8 @@ def encode_table(table: Table) -> bytes:
 
 def decode_table(data: bytes) -> Table:
     return msgspec.msgpack.decode(zlib.decompress(data), type=Table)
+
+
+def decode_stored_table(data: bytes, groups: int) -> Table:
+    """Decode the routing table stored by the first shard. ``groups`` is the initial number of shards."""
+    return decode_table(data) if data else Table.first(groups)

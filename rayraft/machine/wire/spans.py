@@ -2,7 +2,6 @@
 
 import struct
 from collections.abc import Sequence
-from statistics import fmean
 from typing import Final
 
 import msgspec
@@ -49,7 +48,7 @@ def average_spans(steps: Sequence[LeaderSteps]) -> LeaderSteps:
 
 
 def _mean(name: str, steps: Sequence[LeaderSteps] | Sequence[FollowerSteps]) -> float:
-    return fmean(getattr(one, name) for one in steps)
+    return sum(float(getattr(one, name)) for one in steps) / len(steps)
 
 
 def prepend_spans(steps: LeaderSteps, answer: bytes) -> bytes:

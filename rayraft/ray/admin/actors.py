@@ -24,12 +24,11 @@ from rayraft.ray.process.hosting.departures import forget_departures, record_dep
 from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.ray.process.hosting.host import Host
 from rayraft.ray.process.service import concurrency_groups
+from rayraft.ray.session import FAIL_FAST_ENV
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.wire import OLDEST_PROTOCOL, PROTOCOL_VERSION, split
 from rayraft.util.locks import new_lock
 
-# Makes a call to a dead process fail immediately instead of after a second or two.
-FAIL_FAST_ENV = {"RAY_timeout_ms_task_wait_for_death_info": "0"}
 # For nodes without links.
 REMOTE_CALL_TRANSPORT_ENV = {
     **FAIL_FAST_ENV,  # lets an election start within milliseconds

@@ -4,10 +4,8 @@ import contextlib
 import enum
 import itertools
 import logging
-import pickle
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from multiprocessing.reduction import ForkingPickler
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -18,9 +16,9 @@ from rayraft.archive.upload.source import ArchiveStatus
 from rayraft.client.client import Client
 from rayraft.client.config import ClientConfig
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, ClientProvider, Handle, PartHandle, provider_of
+from rayraft.client.interception import not_in_workflows
 from rayraft.client.process.pool import PooledClientProvider, can_pool
 from rayraft.client.waiting import MIN_REPLY_TIMEOUT_SECONDS
-from rayraft.coordination.workflow_scope import not_in_workflows
 from rayraft.errors import (
     ArchiveFenced,
     ArchiveUnavailable,
@@ -56,9 +54,10 @@ from rayraft.ray.admin.scale_and_restart import Progress, ignore_progress
 from rayraft.ray.admin.shutdown_metric import export_shutdown
 from rayraft.ray.admin.stop_snapshots import StopSnapshots
 from rayraft.ray.client import values
+from rayraft.ray.client.passed import CLUSTER_ID_KEY, Passed
 from rayraft.ray.client.redirect import follow_object
-from rayraft.ray.client.sharing import close_shared_clients, shared_client_provider
-from rayraft.ray.context import check_not_forked, ray_is_up, ray_session
+from rayraft.ray.client.sharing import close_shared_clients
+from rayraft.ray.context import check_not_forked, ray_session
 from rayraft.ray.control.policy import Rules, Supervision
 from rayraft.ray.discovery.binding import Binding, running_name
 from rayraft.ray.discovery.names import (
@@ -77,15 +76,14 @@ from rayraft.ray.discovery.names import (
 from rayraft.ray.discovery.registry import forget_records
 from rayraft.ray.machines.placement import Place
 from rayraft.ray.private import is_ray_client
-from rayraft.ray.session import connect_to_ray, remember_parent_ray_address
+from rayraft.ray.session import connect_to_ray
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.typed import ClassOf
 from rayraft.replica.administration import PreferLeaders
 from rayraft.sharding.layout import check_group_name
 from rayraft.storage.backup import BackupHeader
-from rayraft.util.lazy import load_if_ray_is_imported
+from rayraft.util.lazy import load_core
 from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
-from rayraft.versions import stored_with
 
 if TYPE_CHECKING:
     from rayraft.ray.sharding.object_cluster import ObjectCluster
@@ -94,9 +92,6 @@ log = logging.getLogger("rayraft")
 SHUTDOWN_CATCH_UP_SECONDS = 5.0  # time for lagging nodes to catch up before shutdown
 SHUTDOWN_HOLD_SECONDS = 45.0  # commands wait this long after the snapshot, which covers the release of the archive
 NODE_STOP_TIMEOUT_SECONDS = 10.0  # time allowed for a node to close its disk
-# A pickled handle stores its cluster ID in ``sealed``, under a key that no method has. Stored handles have this form,
-# and replicas that store a handle must agree on it during a rolling upgrade.
-_CLUSTER_ID_KEY = "#cluster"
 
 
 class Origin(enum.Enum):
@@ -152,6 +147,7 @@ class Cluster(GroupActors):
     _replace_supervisor: ClassVar[Callable[[str, Rules], None]]
 
     def __init__(self, name: str, handles: Mapping[NodeId, Any] | None = None, binding: Binding | None = None) -> None:
+        load_core()
         super().__init__(name, handles, binding)
         self.found: Found | None = None  # the result of `rayraft.start`; None after `connect`
         self.commands = self.queries = frozenset[str]()
@@ -171,11 +167,10 @@ class Cluster(GroupActors):
 
     def _whole_object(self) -> ObjectCluster:
         """Return the interface to all shards."""
-        load_if_ray_is_imported()
         return Cluster._object_cluster_class(self)
 
     def passed(self, config: ClientConfig) -> Passed:
-        sealed: SealedArguments = {**self.sealed, _CLUSTER_ID_KEY: {self._cluster_id: True}}
+        sealed: SealedArguments = {**self.sealed, CLUSTER_ID_KEY: {self._cluster_id: True}}
         return Passed(self._display_name, self.commands, self.queries, config, sealed)
 
     @property
@@ -458,7 +453,6 @@ class Cluster(GroupActors):
         upgrades.upgrade_built_in_class([self], lambda cls: self.upgrade(cls, timeout=seconds_left()))
 
     def _restart_supervisor(self, environment: NewEnvironment | None) -> None:
-        load_if_ray_is_imported()
         scale_and_restart.restart_supervisor(self, environment, Cluster._replace_supervisor)
 
     @normalize_arguments
@@ -604,47 +598,6 @@ class Cluster(GroupActors):
         client = self._new_handle_client(config)
         self._client_closers.append(client.close)
         return Handle(ClientProvider(lambda _: (client, client.hold()), config), self, timeout_s)
-
-
-@stored_with(4)
-@dataclass(frozen=True, slots=True)
-class Passed:
-    """The group metadata in a handle passed from another process. It makes no calls until the handle is used."""
-
-    name: str
-    commands: frozenset[str]
-    queries: frozenset[str]
-    config: ClientConfig
-    sealed: SealedArguments = field(default_factory=dict)
-
-    def operator(self) -> Cluster:
-        connect_to_ray(self.name)
-        return bound_cluster(self.name, Binding(self.name, self._cluster_id)).operator()
-
-    @property
-    def _cluster_id(self) -> str:
-        """The ID that the handle is bound to. Empty in a handle that an older version stored."""
-        return str(next(iter(self.sealed.get(_CLUSTER_ID_KEY, ())), ""))
-
-    def passed(self, config: ClientConfig) -> Passed:
-        return replace(self, config=config)
-
-    def access(self) -> ClientProvider:
-        return shared_client_provider(self.name, self.config, self._cluster_id)
-
-
-def _reduce_for_child(passed: Passed) -> tuple[Any, ...]:
-    """Pickle a handle for a child process, with this Ray cluster's address. Stored handles must not include it."""
-    address = ray.get_runtime_context().gcs_address if ray_is_up() and not is_ray_client() else ""
-    return _from_parent, (pickle.dumps(passed), address)
-
-
-def _from_parent(passed: bytes, address: str) -> Any:
-    remember_parent_ray_address(address)
-    return pickle.loads(passed)
-
-
-ForkingPickler.register(Passed, _reduce_for_child)
 
 
 def connect(name: str, *, timeout: float = DEFAULT_TIMEOUT_S, config: ClientConfig | None = None) -> Handle:

@@ -21,11 +21,11 @@ from ray.exceptions import TaskCancelledError
 from rayraft.client.client import commands_left_by, log_leftovers, wait_for_pending_commands, wait_for_replies
 from rayraft.client.handle import Handle, provider_of
 from rayraft.client.process import interrupts, unawaited
+from rayraft.client.process.holdings import release_all_holdings, release_holdings_at_exit
 from rayraft.client.process.process_exit import ExitStage, call_at_exit, run_with_timeout
 from rayraft.client.process.unawaited import Work
 from rayraft.client.started import finish_withdrawals
 from rayraft.client.waiting import run_in_thread
-from rayraft.coordination.mailbox import release_all_holdings, release_holdings_at_exit
 from rayraft.ray import private
 from rayraft.ray.client.connection import RayClientConnection, connection_of, current_connection
 from rayraft.ray.context import record_ray_shutdown

@@ -17,7 +17,7 @@ from typing import Any
 
 import ray
 
-from rayraft.errors import NoQuorum, NoSuchGroup
+from rayraft.errors import NoQuorum, NoSuchGroup, WrongVersion
 from rayraft.ray.admin.actors import DETACHED_OPTIONS, actor_creation_lock
 from rayraft.ray.admin.cluster import Cluster
 from rayraft.ray.admin.deadlines import poll
@@ -32,6 +32,7 @@ from rayraft.ray.discovery.names import (
     find_nodes,
     find_supervisor,
     is_shard,
+    is_worker_of,
     layout_in,
     list_groups,
     object_name_of,
@@ -43,7 +44,8 @@ from rayraft.ray.machines.draining import draining_ray_nodes
 from rayraft.ray.machines.scheduling import is_misplaced, staying_actors, supervisor_options
 from rayraft.ray.sharding.balancer import Balancer
 from rayraft.sharding.layout import ShardLayout
-from rayraft.workflows.on_ray.workers import WorkflowActorReconciler
+from rayraft.util.hooks import workflow_workers
+from rayraft.util.lazy import load_core
 
 POLL_SECONDS = 2.0  # between passes
 # While the hosts report full health: the check interval, and the longest time without a full pass.
@@ -87,7 +89,7 @@ class GroupSupervisor:
         self._group, self._rules, self._group_list_cache = group, rules, listing
         self._cache = SupervisorCache()
         self._reconcile_pass_count = 0
-        self._workers = WorkflowActorReconciler(group)
+        self._workers: Any = None  # a `WorkflowActorReconciler`, once the group has had workflow actors
         self._machine_monitor = MachineMonitor(group, lambda: listing.machines)
         self._machine_monitor.start()
         self._decision = Decision()
@@ -134,7 +136,7 @@ class GroupSupervisor:
                 self._machine_monitor.follow(inspection.roster())
                 self.needs_balancer = is_shard(self._group) or cluster._shard_count > 1 or cluster._is_resharding
                 if not self._stopped.is_set():
-                    self._workers.reconcile(groups)
+                    self._restore_workflow_actors(groups)
                 self._decision = decide(inspection.view, self._rules, time.monotonic())
                 inspection.request_machines(self._group_list_cache.machine_request, self._rules)
                 inspection.snapshot_draining_nodes()
@@ -155,6 +157,13 @@ class GroupSupervisor:
             self._stopped.wait(self._group_list_cache.poll_interval)
         self._machine_monitor.stop()
         self._group_list_cache.machine_request.update(self._group)
+
+    def _restore_workflow_actors(self, groups: Groups) -> None:
+        if self._workers is None and any(is_worker_of(self._group, name) for name in groups.actors):
+            with contextlib.suppress(WrongVersion):  # repairs must go on until an upgrade replaces this supervisor
+                self._workers = workflow_workers().WorkflowActorReconciler(self._group)
+        if self._workers is not None:
+            self._workers.reconcile(groups)
 
     def _execute(self, inspection: ReconcilePass, operation: RepairOperation) -> None:
         is_resumed = operation == self._last_operation and operation.action is Action.FINISH_REPLACEMENT
@@ -222,6 +231,7 @@ class Supervisor:
 
     def __init__(self, name: str, rules: Rules) -> None:
         """``name`` is the object's name, followed by ``#`` if it was started with ``shards``."""
+        load_core()
         self._layout, self._rules = ShardLayout.of_first_shard(name), rules
         self._supervised: dict[str, GroupSupervisor] = {}
         self._listing, self._binding = GroupListCache(), Binding(name)

@@ -12,20 +12,20 @@ from typing import Any, cast
 from rayraft.archive.upload.source import ArchiveStatus
 from rayraft.client.config import ClientConfig
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle, client_of, group_of, provider_of, timeout_of
-from rayraft.coordination.workflow_scope import not_in_workflows
+from rayraft.client.interception import not_in_workflows
 from rayraft.errors import ArchiveUnavailable, BadConfiguration, NoQuorum, NoSuchGroup, RayraftError, WrongGroup
 from rayraft.machine.api.decorators import marked_methods, method_route
 from rayraft.machine.calls import encode_call
 from rayraft.machine.pickling.bytecode import guarded_loads
-from rayraft.machine.sharding.commands import MANIFEST, ROUTING_TABLE
+from rayraft.machine.sharding.commands import MANIFEST
 from rayraft.machine.sharding.manifest import ObjectManifest, Phase, decode_manifest
 from rayraft.machine.sharding.routes import MAX_SHARDS, Route
-from rayraft.machine.sharding.routing_table import Table
+from rayraft.machine.sharding.routing_table import ROUTING_TABLE, Table, decode_stored_table
 from rayraft.machine.user_class import unwrap_user_class
 from rayraft.raft.types import NodeId
 from rayraft.ray.admin.actors import gather, map_concurrently
 from rayraft.ray.admin.backup import take_backup
-from rayraft.ray.admin.cluster import Cluster, Found, Passed, bound_cluster, connect, stop_supervisor
+from rayraft.ray.admin.cluster import Cluster, Found, bound_cluster, connect, stop_supervisor
 from rayraft.ray.admin.deadlines import (
     DEFAULT_SHUTDOWN_TIMEOUT,
     deadline,
@@ -43,6 +43,7 @@ from rayraft.ray.admin.scale_and_restart import Progress, ignore_progress, resta
 from rayraft.ray.admin.status_display import StatusDict
 from rayraft.ray.admin.upgrades import upgrade_built_in_class
 from rayraft.ray.client.connection import run_with_timeout
+from rayraft.ray.client.passed import Passed
 from rayraft.ray.discovery.binding import Binding
 from rayraft.ray.discovery.names import (
     Groups,
@@ -72,7 +73,7 @@ from rayraft.ray.sharding.requests import ReshardClient, UpdateCallback
 from rayraft.ray.sharding.upgrading import upgrade_shards
 from rayraft.ray.spec import NodeReport, NodeSpec
 from rayraft.sharding.handle import ShardedHandle, ShardedObject
-from rayraft.sharding.resharding import ProgressCallback, decode_stored_table
+from rayraft.sharding.resharding import ProgressCallback
 from rayraft.sharding.router import refresh_routers
 from rayraft.sharding.startup import check_complete
 from rayraft.storage.backup import BackupHeader

@@ -9,8 +9,9 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from rayraft.errors import BadCall, BadConfiguration, CommandTimeout, NoQuorum, RayraftError
-from rayraft.machine.sharding.commands import RESHARD_REQUEST, ROUTING_TABLE
+from rayraft.machine.sharding.commands import RESHARD_REQUEST
 from rayraft.machine.sharding.reshard_request import DONE, INTERRUPTED, ReshardRequest, decode_request
+from rayraft.machine.sharding.routing_table import ROUTING_TABLE, decode_stored_table
 from rayraft.ray.admin.actors import result_of
 from rayraft.ray.admin.deadlines import poll, seconds_left
 from rayraft.ray.discovery.names import find_supervisor
@@ -18,7 +19,7 @@ from rayraft.ray.sharding.resharding import REQUEST_TIMEOUT_SECONDS, ReshardExec
 from rayraft.ray.sharding.sender import CommandSender
 from rayraft.sharding.driver import ReshardDriver, error_of
 from rayraft.sharding.operations import ShardCommand
-from rayraft.sharding.resharding import ProgressCallback, decode_stored_table
+from rayraft.sharding.resharding import ProgressCallback
 
 if TYPE_CHECKING:
     from rayraft.ray.sharding.cluster import ShardedCluster

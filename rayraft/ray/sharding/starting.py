@@ -10,7 +10,7 @@ from rayraft.errors import ClassNotLoadable, LostDisk, NoQuorum, RayraftError, R
 from rayraft.machine.pickling.bytecode import guarded_loads
 from rayraft.machine.sharding.commands import IDENTIFY_SHARD, MANIFEST
 from rayraft.machine.sharding.routes import Route
-from rayraft.machine.sharding.routing_table import Table
+from rayraft.machine.sharding.routing_table import Table, decode_stored_table
 from rayraft.ray.admin.actors import gather, map_concurrently
 from rayraft.ray.admin.archive import archive_status
 from rayraft.ray.admin.cluster import Cluster, Origin, stop_supervisor
@@ -26,7 +26,6 @@ from rayraft.ray.startup.group import MIN_POST_START_SECONDS, StartedGroup, reco
 from rayraft.ray.startup.launch import Launch, abort_launches, launch
 from rayraft.ray.startup.options import StartOptions
 from rayraft.sharding.operations import ShardCommand, run_plan
-from rayraft.sharding.resharding import decode_stored_table
 from rayraft.sharding.startup import (
     AssignLeaders,
     MisalignedShards,

@@ -9,9 +9,8 @@ from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.code.classes import attach_sources
 from rayraft.machine.code.fingerprint import fingerprint_class
 from rayraft.machine.pickling.by_value import dumps_without_source
-from rayraft.machine.sharding.commands import ROUTING_TABLE
 from rayraft.machine.sharding.rollout import rollout_of, with_rollout
-from rayraft.machine.sharding.routing_table import decode_table
+from rayraft.machine.sharding.routing_table import ROUTING_TABLE, decode_table
 from rayraft.ray.admin import poison_commands, upgrades
 from rayraft.ray.admin.actors import map_concurrently
 from rayraft.ray.admin.deadlines import independent_deadline, seconds_left

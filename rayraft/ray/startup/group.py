@@ -9,7 +9,7 @@ from typing import Any
 
 from msgspec import structs
 
-from rayraft.client.handle import Handle
+from rayraft.client.handle import Handle, supports, supports_query
 from rayraft.errors import ArchiveFenced, NoQuorum, NoSuchGroup, RayraftError
 from rayraft.ray import private
 from rayraft.ray.admin.archive import archive_status
@@ -31,7 +31,7 @@ from rayraft.ray.startup.launch import Launch, finish_launch, launch
 from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.startup.stored_arguments import check_stored_arguments
 from rayraft.ray.startup.stored_code import check_running_code, reconcile_code, upgrade_restored_class
-from rayraft.workflows.on_ray.workers import resume_workers
+from rayraft.util.hooks import workflow_workers
 
 log = logging.getLogger("rayraft")
 MIN_POST_START_SECONDS = 10.0  # for the work after a group is up, since a stuck group may have used the whole timeout
@@ -53,6 +53,11 @@ class StartedGroup:
         handle = self.cluster.handle(self.options.settings.client, self.options.timeout_s)
         resume_workers(handle, was_down=self.launched is not None)
         return handle
+
+
+def resume_workers(handle: Handle, *, was_down: bool) -> None:
+    if supports(handle, "acquire") and supports_query(handle, "overview"):  # any version of `Coordinator`
+        workflow_workers().resume_workers(handle, was_down=was_down)
 
 
 def start_group(

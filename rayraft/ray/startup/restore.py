@@ -17,7 +17,7 @@ from rayraft.archive.restore_time import parse_restore_time
 from rayraft.archive.restoring import chosen_point, closing_entry_after, format_time
 from rayraft.archive.urls import is_url, normalize_url
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
-from rayraft.coordination.workflow_scope import not_in_workflows
+from rayraft.client.interception import not_in_workflows
 from rayraft.errors import BadConfiguration, NoQuorum, StorageError, WrongArchive
 from rayraft.machine.code.canonical import qualified_class_name
 from rayraft.machine.code.classes import read_attached_sources

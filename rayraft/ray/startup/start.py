@@ -9,7 +9,7 @@ import msgspec
 
 from rayraft.archive.options import Archive
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
-from rayraft.coordination.workflow_scope import not_in_workflows
+from rayraft.client.interception import not_in_workflows
 from rayraft.errors import LostDisk, WrongArchive
 from rayraft.machine.sharding.routing_table import Table
 from rayraft.ray.admin.cluster import Cluster

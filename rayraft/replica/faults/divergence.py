@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 import msgspec
 
-from rayraft.machine.hashing.tags import UNTAGGED
+from rayraft.machine.hashing import UNTAGGED
 from rayraft.raft.quorum import majority
 from rayraft.raft.types import NodeId
 from rayraft.versions import between_versions

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from rayraft.client.handle import Handle, group_of
-from rayraft.util.lazy import load_if_ray_is_imported
+from rayraft.util.lazy import load_workflows
 from rayraft.util.per_process import PerProcess, per_process_lock, reset_after_fork
 from rayraft.workflows.engine.backend import WorkflowBackend
 
@@ -34,8 +34,8 @@ class WorkflowRuntime:
 
     @property
     def backend(self) -> WorkflowBackend:
-        """This process's backend. `rayraft.ray` installs its own once the process has imported Ray."""
-        load_if_ray_is_imported()
+        """This process's backend. `rayraft.workflows.on_ray` installs its own once the process has imported Ray."""
+        load_workflows()
         return self._backend
 
     @backend.setter
@@ -44,6 +44,7 @@ class WorkflowRuntime:
 
     def register_run(self, run: RunExecution) -> None:
         """Register a run whose function is about to execute."""
+        load_workflows()  # the function must not be the first to import a part of them
         with self._lock():
             self.runs.add(run)
             begins, self._is_reporting = not self._is_reporting, True

@@ -15,12 +15,11 @@ from rayraft.formats.moves import EXPORT_SLOTS
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.code.classes import pack_class
 from rayraft.machine.objects import UPGRADE_COMMAND
-from rayraft.machine.sharding.commands import ROUTING_TABLE
 from rayraft.machine.sharding.moves import commands, pages
 from rayraft.machine.sharding.moves.commands import BEGIN_SENDING, DECIDE_MOVE, END_RECEIVING, READ_PAGE, STORE_PAGE
 from rayraft.machine.sharding.moves.index import RowIndex
 from rayraft.machine.sharding.routes import HASH_SLOT_COUNT, slot_for_key
-from rayraft.machine.sharding.routing_table import encode_table
+from rayraft.machine.sharding.routing_table import ROUTING_TABLE, encode_table
 from rayraft.machine.timer_calls import FIRE_TIMER_COMMAND
 from rayraft.sharding import transfer
 from tests.machine.pickling.test_fallback import Broken, Point

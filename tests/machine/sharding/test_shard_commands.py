@@ -14,13 +14,19 @@ from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.objects import ObjectMachine
-from rayraft.machine.sharding.commands import ASSIGN_SHARD, FINISH_MOVES, REPORT_RESHARD, RESHARD_REQUEST, ROUTING_TABLE
+from rayraft.machine.sharding.commands import ASSIGN_SHARD, FINISH_MOVES, REPORT_RESHARD, RESHARD_REQUEST
 from rayraft.machine.sharding.reshard_request import ReshardRequest
 from rayraft.machine.sharding.routes import HASH_SLOT_COUNT, initial_shard_for_slot, slot_for_key
-from rayraft.machine.sharding.routing_table import SLOT_IN_TRANSIT, Table, decode_table, encode_table
+from rayraft.machine.sharding.routing_table import (
+    ROUTING_TABLE,
+    SLOT_IN_TRANSIT,
+    Table,
+    decode_stored_table,
+    decode_table,
+    encode_table,
+)
 from rayraft.machine.sharding.shard import THIS_SHARD_ONLY, Elsewhere, encode_broadcast
 from rayraft.machine.wire.requests import pack_calls
-from rayraft.sharding.resharding import decode_stored_table
 from tests.machine.support import ask, for_both_stores, restored, run, saved
 
 KEYS = [f"key-{number}" for number in range(30)]

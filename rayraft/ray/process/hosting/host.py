@@ -32,6 +32,7 @@ from rayraft.ray.spec import NodeSpec, Vitals
 from rayraft.ray.wire import join
 from rayraft.replica.memory.headroom import MemoryUsage
 from rayraft.storage.files import private_opener, sync_directory
+from rayraft.util.lazy import load_core
 
 log = logging.getLogger("rayraft")
 MAX_TEMP_PATH_LENGTH = 60  # for the fork server's socket directory; a socket path is limited to 107 characters
@@ -53,6 +54,7 @@ class Host:
 
     def __init__(self, specs: Sequence[NodeSpec], name: str, *machine: bytes) -> None:
         """``name`` is unique to this actor and survives restarts. ``machine`` is the same as for `Node`."""
+        load_core()
         if machine:
             whole = join(machine)
             specs = [replace(spec, machine=spec.machine or whole) for spec in specs]
