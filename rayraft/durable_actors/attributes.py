@@ -20,8 +20,8 @@ from rayraft.durable_actors.constants import (
 from rayraft.durable_actors.declaration import CLASS_PREFIX, DELETED, DROPPED_PREFIX, RESTORED_HOOK, Declaration
 from rayraft.durable_actors.instance import Instance
 from rayraft.durable_actors.values import Codec
+from rayraft.durable_actors.waitables import is_waitable, take_over_waiters
 from rayraft.errors import BadCall, BadConfiguration
-from rayraft.machine.pickling.waitables import is_waitable, take_over_waiters
 
 _SERVE_ATTRIBUTES = frozenset({"_asgi_app", "_serve_asgi_lifespan", "__serve_multiplex_wrapper"})
 _MISSING = object()

@@ -14,7 +14,9 @@ from weakref import WeakKeyDictionary
 import ray
 from ray.actor import ActorHandle
 
+from rayraft.durable_actors.out_of_band import reduce_storage_in_place, with_deferred_copy
 from rayraft.durable_actors.script_classes import ScriptClasses
+from rayraft.durable_actors.waitables import is_waitable, reduce_semaphore, reduce_waitable
 from rayraft.errors import Unreadable
 from rayraft.formats.stored_names import stored_module
 from rayraft.machine.pickling import cloudpickle_private
@@ -24,9 +26,7 @@ from rayraft.machine.pickling.fidelity.reducer import Reduce, code_reducer, has_
 from rayraft.machine.pickling.fidelity.subclasses import PICKLING_HOOKS, overrides
 from rayraft.machine.pickling.fidelity.survey import is_subclass
 from rayraft.machine.pickling.locks import is_lock_class, reduce_lock, replacement_for
-from rayraft.machine.pickling.out_of_band import reduce_storage_in_place, with_deferred_copy
 from rayraft.machine.pickling.recursion import dump_faithfully
-from rayraft.machine.pickling.waitables import is_waitable, reduce_semaphore, reduce_waitable
 from rayraft.ray import private
 
 __name__ = stored_module(__name__)

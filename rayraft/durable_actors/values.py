@@ -10,22 +10,21 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any, BinaryIO, NamedTuple, cast
 
-from rayraft.durable_actors import references
+from rayraft.durable_actors import out_of_band, references
 from rayraft.durable_actors.declaration import CLASS_PREFIX, DECLARATION_ATTRIBUTE
+from rayraft.durable_actors.out_of_band import Loaders, SplittingSink
 from rayraft.durable_actors.reducers import Dump, Refused, Rules, load_method, the_actor
 from rayraft.durable_actors.references import Constants, References, load_reference, reduce_without_value
 from rayraft.durable_actors.script_classes import ScriptClasses, ScriptUnpickler
 from rayraft.durable_actors.trials import ActorStandIn, TouchedTheActor, Trials, load_method_in_trial
 from rayraft.errors import BadCall
 from rayraft.formats.stored_names import stored_module
-from rayraft.machine.pickling import out_of_band
 from rayraft.machine.pickling.arguments import PICKLE_PROTOCOL, PLAIN_TYPES
 from rayraft.machine.pickling.external_objects import Foreign, open_if_possible
 from rayraft.machine.pickling.fidelity.fallback import load_with_fallback
 from rayraft.machine.pickling.fidelity.identity import Owner
 from rayraft.machine.pickling.fidelity.losses import LossCounts, Losses, not_rebuilt
 from rayraft.machine.pickling.fidelity.reducer import Reduce
-from rayraft.machine.pickling.out_of_band import Loaders, SplittingSink
 from rayraft.machine.pickling.recursion import is_recursion_error, save_to_bytes, with_deep_stack
 from rayraft.machine.pickling.unpicklable import describe_unpickle_error, path_to
 

@@ -137,6 +137,8 @@ MOVED = {
     "machine.oversized": "machine.wire.large_results",
     "machine.parting": "machine.sharding.by_key",
     "machine.parts": "machine.pickling.buffer_streams",
+    "machine.pickling.out_of_band": "durable_actors.out_of_band",
+    "machine.pickling.waitables": "durable_actors.waitables",
     "machine.pieces": "machine.wire.chunks",
     "machine.query_guard": "machine.checks.query_check",
     "machine.recursion": "machine.pickling.recursion",

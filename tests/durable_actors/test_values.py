@@ -19,11 +19,11 @@ import numpy as np
 import pytest
 
 import rayraft
+from rayraft.durable_actors.out_of_band import SplittingSink, loaders
 from rayraft.durable_actors.script_classes import ScriptClasses
 from rayraft.durable_actors.values import Codec, Pickled
-from rayraft.machine.pickling.out_of_band import SplittingSink, loaders
+from rayraft.durable_actors.waitables import take_over_waiters
 from rayraft.machine.pickling.unpickling import ClassMappingUnpickler
-from rayraft.machine.pickling.waitables import take_over_waiters
 
 UNSET = object()
 LARGE = 1 << 20

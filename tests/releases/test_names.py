@@ -133,6 +133,7 @@ NAMES = {
 }
 # Names in the states of durable actors.
 IN_DURABLE_STATES = {
+    "rayraft.machine.pickling.out_of_band": ["load_owned", "load_storage"],
     "rayraft.ray.durable.reducers": ["bind", "load_method", "the_actor"],
     "rayraft.ray.durable.references": ["load_constant", "load_nested", "load_pending", "load_reference"],
     "rayraft.ray.durable.script_classes": ["load_script_class"],

@@ -14,7 +14,10 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from rayraft.formats.stored_names import stored_module
 from rayraft.machine.code.former_names import ModuleAndName
+
+__name__ = stored_module(__name__)  # stored states name its loaders, which are matched as text
 
 BUFFER_MODULE = "rayraft.buffers"  # does not exist: an unpickler gets its functions from `loaders`
 type Loaders = dict[ModuleAndName, Callable[..., Any]]
