@@ -15,20 +15,6 @@ import pytest
 
 PACKAGE = Path(__file__).parents[1] / "rayraft"
 ALWAYS = {"errors", "formats", "util", "versions"}
-# A reader of an earlier format belongs to the layer that it reads for. The rest of `formats/` is at the bottom.
-LAYER_OF_READER = {
-    "formats.actor_handles": "machine",
-    "formats.enum_names": "machine",
-    "formats.foreign_code": "machine",
-    "formats.initial_class": "ray",
-    "formats.keyvalue_1": "machine",
-    "formats.moves": "machine",
-    "formats.older_functions": "machine",
-    "formats.reload_triggers": "machine",
-    "formats.result_hashes": "machine",
-    "formats.step_keys": "workflows",
-    "formats.stray_writes": "machine",
-}
 MAY_IMPORT = {
     "errors": set[str](),
     "util": set[str](),
@@ -66,8 +52,6 @@ def imported(source: str) -> Iterator[str]:
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom) and node.module == "rayraft":
             yield from (f"rayraft.{alias.name}" if alias.name in MAY_IMPORT else "rayraft" for alias in node.names)
-        elif isinstance(node, ast.ImportFrom) and node.module == "rayraft.formats":
-            yield from (f"{node.module}.{alias.name}" for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             yield node.module or ""
 
@@ -86,13 +70,12 @@ def wrong_imports(path: str, source: str) -> list[str]:
 
 
 def files_of(room: str) -> list[Path]:
-    files = {*(PACKAGE / room).rglob("*.py"), *PACKAGE.glob(f"{room}.py"), *PACKAGE.glob("formats/*.py")}
-    return sorted(file for file in files if room_of(named(file).removesuffix(".py").replace("/", ".")) == room)
+    return sorted([*(PACKAGE / room).rglob("*.py"), *PACKAGE.glob(f"{room}.py")])
 
 
 def room_of(module: str) -> str:
     """Return the layer of a module, whose name is relative to the package."""
-    return LAYER_OF_READER.get(module) or module.partition(".")[0] or "rayraft"
+    return module.partition(".")[0] or "rayraft"
 
 
 def named(file: Path) -> str:

@@ -3,11 +3,11 @@
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any, Final
 
+from rayraft.bench.formats.bench_results import CONVERSIONS
 from rayraft.bench.plan import Plan
 from rayraft.bench.sections.index import CATALOG, SECTIONS, sections_using
 from rayraft.bench.sections.workloads import check_workloads
 from rayraft.errors import BadConfiguration
-from rayraft.formats.bench_results import CONVERSIONS
 
 DEFAULT_SECTIONS: Final = ("sequential", "links", "batched", "pipelined", "ycsb", "failover")
 ALL_SECTIONS_KEYWORD: Final = "all"

@@ -7,10 +7,10 @@ from typing import Any
 
 import msgspec
 
+from rayraft.durable_actors.formats.durable_class import class_in_description
 from rayraft.durable_actors.layout import Owner
 from rayraft.durable_actors.store import ActorStore
 from rayraft.errors import BadConfiguration
-from rayraft.formats.durable_class import class_in_description
 from rayraft.machine.code.former_names import former_names
 from rayraft.machine.code.initial_arguments import PlainArguments, concealed, differing_parameters, plain_arguments
 from rayraft.machine.code.modules import MAIN_MODULE

@@ -9,9 +9,9 @@ import msgspec
 
 from rayraft.durable_actors import layout
 from rayraft.durable_actors.connection import FIRST_WARNING_SECONDS, Connection
+from rayraft.durable_actors.formats import durable_1
 from rayraft.durable_actors.layout import MARK_PREFIX, OWNER_KEY, REPLACED_PREFIX, STARTING_KEY, Owner
 from rayraft.errors import StaleFence, WrongVersion
-from rayraft.formats import durable_1
 
 log = logging.getLogger("rayraft")
 POLL_SECONDS = 0.02  # while another actor is starting

@@ -9,8 +9,8 @@ from types import FunctionType
 from typing import Any, BinaryIO, NamedTuple
 
 from rayraft.durable_actors.declaration import DECLARATION_ATTRIBUTE
+from rayraft.durable_actors.formats.durable_methods import with_current_methods
 from rayraft.errors import Unreadable
-from rayraft.formats.durable_methods import with_current_methods
 from rayraft.formats.stored_names import stored_module
 from rayraft.machine.code.former_names import ModuleAndName, classes_by_former_name, former_names
 from rayraft.machine.code.functions import underlying_functions, used_globals

@@ -1,4 +1,4 @@
-"""All that exists only for stored data: the names that it contains, and the readers of earlier formats.
+"""The names that stored data contains. The readers of earlier formats are in the `formats/` of their own package.
 
 Start with `stored_names.py`.
 """

@@ -9,7 +9,6 @@ from typing import Any, BinaryIO
 import msgspec
 
 from rayraft.errors import ArchiveFenced, BadCall, ClassNotLoadable, StateDiverged
-from rayraft.formats.moves import bind_legacy_moves
 from rayraft.machine.api.context import APPLY_CONTEXT, QUERY_TIME
 from rayraft.machine.api.decorators import Mark as Mark  # stored classes find these three here
 from rayraft.machine.api.decorators import command as command
@@ -48,6 +47,7 @@ from rayraft.machine.code.classes import (
 from rayraft.machine.description import DESCRIBE_CLASS, describe
 from rayraft.machine.disk.disk_dict import DiskDict, check_class_attributes
 from rayraft.machine.disk.rows import CURRENT, RowFault
+from rayraft.machine.formats.moves import bind_legacy_moves
 from rayraft.machine.guarded_calls import GuardedCalls
 from rayraft.machine.hashing.content import state_content
 from rayraft.machine.hashing.digest import DIGEST_HOOK, HashChunk, digest_of

@@ -203,7 +203,7 @@ def same(held: Any, expected: Any) -> bool:
 
 def _with_enum_builders(expected: Sealed) -> tuple[Sealed, Mapping[ModuleAndName, Any]]:
     """Return the value without the names of its enum members, and the functions that build them by name."""
-    from rayraft.formats.enum_names import member_builders, split_member_values
+    from rayraft.machine.formats.enum_names import member_builders, split_member_values
 
     data, pickled_values = split_member_values(expected.data)
     values = _comparable_form(Sealed(pickled_values), {}) if pickled_values else None

@@ -9,8 +9,8 @@ import os
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from rayraft.formats.reload_triggers import triggers_to_log
 from rayraft.machine.archive_state import ArchiveState
+from rayraft.machine.formats.reload_triggers import triggers_to_log
 from rayraft.machine.instance import Instance
 from rayraft.machine.outcomes import ExecutionRecord
 from rayraft.machine.protocol import QueryTarget

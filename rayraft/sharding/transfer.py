@@ -8,7 +8,7 @@ from zlib import crc32
 import msgspec
 
 from rayraft.errors import BadCall, CommandFailed, QueryAborted
-from rayraft.formats.moves import EXPORT_SLOTS, IMPORT_SLOTS, is_exported_data
+from rayraft.machine.formats.moves import EXPORT_SLOTS, IMPORT_SLOTS, is_exported_data
 from rayraft.machine.sharding.attributes.commands import MERGE_ATTRIBUTES
 from rayraft.machine.sharding.moves.commands import (
     BEGIN_SENDING,

@@ -40,7 +40,7 @@ _CLIENT_MODULES = (
     "rayraft.ray.client.values",
     "rayraft.ray.node",  # Ray loads an actor's class when it looks the actor up
     "rayraft.ray.task_keys",
-    *(f"rayraft.formats.{reader}" for reader in ("enum_names", "older_classes", "older_functions")),
+    *(f"rayraft.machine.formats.{reader}" for reader in ("enum_names", "older_classes", "older_functions")),
 )
 _loaded: set[str] = set()
 _ray_import_lock = PerProcess(new_rlock)

@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
+from rayraft.bench.formats.bench_results import with_current_names
 from rayraft.bench.plan import Plan
 from rayraft.bench.report.compare import SavedRun, compare
 from rayraft.bench.report.report import Report, plan_settings_as_json
 from rayraft.bench.sections.index import SECTIONS
 from rayraft.errors import BadConfiguration
-from rayraft.formats.bench_results import with_current_names
 from tests.bench.saved_runs import SAVED_RUNS
 from tests.bench.support import SURROUNDINGS, everything
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 import rayraft
-from rayraft.formats import keyvalue_1
+from rayraft.machine.formats import keyvalue_1
 from tests.coordination.support import solo
 from tests.sharding.support import spread
 

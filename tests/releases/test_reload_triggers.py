@@ -7,7 +7,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from rayraft.formats import reload_triggers
+from rayraft.machine.formats import reload_triggers
 from rayraft.machine.outcomes import ExecutionRecord
 from rayraft.machine.wire.requests import (
     RESHARD_RULES,

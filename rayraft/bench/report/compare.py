@@ -23,12 +23,12 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
+from rayraft.bench.formats.bench_results import with_current_names
 from rayraft.bench.report.differences import find_differences
 from rayraft.bench.report.host import host_warnings
 from rayraft.bench.report.metrics import Series
 from rayraft.bench.report.results import as_html, as_text, merge_warnings
 from rayraft.errors import BadConfiguration
-from rayraft.formats.bench_results import with_current_names
 from rayraft.util.console import make_table, wrap_name
 from rayraft.util.text import decode_text
 

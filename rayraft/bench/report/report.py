@@ -28,7 +28,7 @@ from rayraft.ray.machines.storage_checks import file_system
 from rayraft.util.console import format_size, make_table, wrap_name
 from rayraft.util.text import counted
 
-JSON_FORMAT_VERSION: Final = 3  # `rayraft.formats.bench_results` converts earlier ones
+JSON_FORMAT_VERSION: Final = 3  # `rayraft.bench.formats.bench_results` converts earlier ones
 VERSION_KEYS: Final = ("rayraft", "ray", "rocksdict", "python", "etcd")
 NUMBER_COLUMNS_WIDTH: Final = 48  # in the table of medians
 

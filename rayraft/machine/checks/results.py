@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from rayraft.formats.result_hashes import older_comparable_bytes
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.calls import Pickled, Raised
+from rayraft.machine.formats.result_hashes import older_comparable_bytes
 from rayraft.machine.hashing.digest import digest_of
 from rayraft.machine.hashing.images import ImageFinder
 from rayraft.machine.hashing.linear import linear_digest

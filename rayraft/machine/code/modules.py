@@ -109,7 +109,7 @@ def collect_module_sources(modules: Iterable[str], packages: Collection[str] = (
 
 def legacy_keyvalue_sources() -> Sources:
     """Return the first version of `rayraft.KeyValue`, which groups without stored source still run."""
-    file = Path(__file__).parents[2] / "formats" / "keyvalue_1.py"
+    file = Path(__file__).parents[1] / "formats" / "keyvalue_1.py"
     return {KEYVALUE_MODULE: Source(file.read_text("utf-8"), str(file), package=False)}
 
 

@@ -70,7 +70,7 @@ def seal_argument(
             if is_flat_container(argument):
                 return argument
             if method == "compare_and_swap" and name in (1, "expected"):
-                from rayraft.formats.enum_names import pickled_member_values
+                from rayraft.machine.formats.enum_names import pickled_member_values
 
                 return Sealed(dumps(argument) + pickled_member_values(argument, dumps))
             return Sealed(dumps(argument))

@@ -4,8 +4,8 @@ Older pickles do not record their version, so `is_native` looks at the code itse
 with foreign code the first of these that exists:
 
 1. The code of its stored source (`stored_source`).
-2. That of its namesake in the program that opens the data (`rayraft.formats.older_functions`).
-3. A placeholder, which keeps the stored code and raises when it is called (`rayraft.formats.foreign_code`).
+2. That of its namesake in the program that opens the data (`rayraft.machine.formats.older_functions`).
+3. A placeholder, which keeps the stored code and raises when it is called (`rayraft.machine.formats.foreign_code`).
 """
 
 import io
@@ -31,7 +31,7 @@ from rayraft.machine.pickling.stored_source import (
 )
 
 if TYPE_CHECKING:  # only a process that meets foreign code imports it
-    from rayraft.formats.older_functions import Supplier
+    from rayraft.machine.formats.older_functions import Supplier
 
 CLOUDPICKLE_MARKER: Final = b"cloudpickle"  # appears in every pickle that contains code, or a class by value
 _ARGUMENT_COUNT, _BYTECODE, _CONSTANTS, _NAMES = 18, 6, 7, 8  # of the arguments of `CodeType`
@@ -92,8 +92,8 @@ class _CodeBuilder:
         has_placeholder = any(type(each) is CodeType and is_placeholder(each) for each in arguments[_CONSTANTS])
         if is_native(arguments) and not has_placeholder and arguments[_NAMES][:2] != PLACEHOLDER_NAMES:
             return CodeType(*arguments)
-        from rayraft.formats.foreign_code import make_placeholder
-        from rayraft.formats.older_functions import Supplier
+        from rayraft.machine.formats.foreign_code import make_placeholder
+        from rayraft.machine.formats.older_functions import Supplier
 
         self.supplier = self.supplier or Supplier(
             self._sources or {}, self._program, stored_programs, OPENING_PROGRAM.load
@@ -138,7 +138,7 @@ class _CodeBuilder:
         if self._generated:
             generate_methods(target, state[0], self._is_generated)
         if self.supplier is not None:
-            from rayraft.formats.older_classes import add_current_attributes
+            from rayraft.machine.formats.older_classes import add_current_attributes
 
             add_current_attributes(target, state[0])
         return original(target, state)
@@ -179,7 +179,7 @@ class GuardedUnpickler(pickle.Unpickler):
 
     def find_class(self, module: str, name: str) -> Any:
         if name == "ForwardRef" and module == "typing":  # its module until Python 3.13
-            from rayraft.formats.older_classes import OlderForwardRef
+            from rayraft.machine.formats.older_classes import OlderForwardRef
 
             return OlderForwardRef
         try:
@@ -189,7 +189,7 @@ class GuardedUnpickler(pickle.Unpickler):
                 return marker_class(name)
             if not (self.has_foreign_code and module in sys.stdlib_module_names):
                 raise
-            from rayraft.formats.foreign_code import missing_name_placeholder
+            from rayraft.machine.formats.foreign_code import missing_name_placeholder
 
             return missing_name_placeholder(name)
         is_helper = name in _GUARDED_HELPERS and "cloudpickle" in module  # Ray has a copy of that library

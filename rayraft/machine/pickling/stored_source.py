@@ -23,7 +23,7 @@ PLACEHOLDER_NAMES = "__import__", "refuse_foreign_code"  # the first that the co
 
 
 def is_placeholder(code: CodeType) -> bool:
-    """Return whether code stands for that of another version of Python (`rayraft.formats.foreign_code`)."""
+    """Return whether code stands for that of another version of Python (`rayraft.machine.formats.foreign_code`)."""
     return code.co_names[:2] == PLACEHOLDER_NAMES
 
 
@@ -66,7 +66,7 @@ class WithSource:
     def _function_getnewargs(self, function: FunctionType) -> tuple[Any, ...]:
         code, *rest = super()._function_getnewargs(function)  # type: ignore[misc]
         if is_placeholder(code):
-            from rayraft.formats.foreign_code import describe
+            from rayraft.machine.formats.foreign_code import describe
 
             return describe(code), *rest
         if (pickled := _pickled_forms.get(code)) is None:

@@ -33,12 +33,12 @@ from operator import is_
 from typing import Any, BinaryIO, NamedTuple, cast, get_origin
 
 from rayraft.errors import RayraftError, Unreadable
-from rayraft.formats.actor_handles import legacy_builtin_type
 from rayraft.machine.code.canonical import canonicalize, is_in_use, is_live_in_dry_run, is_original, set_class_state
 from rayraft.machine.code.class_parts import DEFINITION_ATTRIBUTE, scoped_name
 from rayraft.machine.code.former_names import ModuleAndName, classes_by_former_name, former_names, moved_class_hint
 from rayraft.machine.code.modules import MAIN_MODULE, Overlay
 from rayraft.machine.code.purpose import Purpose
+from rayraft.machine.formats.actor_handles import legacy_builtin_type
 from rayraft.machine.hashing.digest import digest_of
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.buffer_streams import Part, PartStream
@@ -514,7 +514,7 @@ class ResultUnpickler(ClassMappingUnpickler):
         try:
             return loader.load(data)
         except Unreadable as error:
-            from rayraft.formats.foreign_code import UnreadableValue, is_about_missing_code
+            from rayraft.machine.formats.foreign_code import UnreadableValue, is_about_missing_code
 
             if not is_about_missing_code(error):
                 raise
@@ -597,7 +597,7 @@ def _enum_values(cls: type) -> set[tuple[str, bytes]]:
 
 
 def _constructor_outline(cls: type) -> Any:
-    from rayraft.formats.foreign_code import describe
+    from rayraft.machine.formats.foreign_code import describe
 
     code = getattr(vars(cls).get("__init__"), "__code__", None)
     return None if code is None else describe(code).outline()._replace(constants=frozenset())

@@ -24,7 +24,7 @@ from rayraft.machine.sharding.routes import (
 from rayraft.machine.wire.requests import ACTOR_RULES
 
 if TYPE_CHECKING:
-    from rayraft.formats.moves import SlotIndex
+    from rayraft.machine.formats.moves import SlotIndex
 
 BROADCAST_CALL: Final = "__rayraft_every__"  # wraps a call to all shards: [BROADCAST, last move number, call]
 THIS_SHARD_ONLY: Final = -1  # as the move number: run the call on whichever keys this shard owns

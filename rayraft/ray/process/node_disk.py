@@ -11,9 +11,9 @@ from msgspec import structs
 from rayraft.errors import (
     DiskFull,
 )
-from rayraft.formats.initial_class import guess_initial_class
 from rayraft.machine.pickling.bytecode import OPENING_PROGRAM
 from rayraft.raft.types import Configuration, NodeId
+from rayraft.ray.formats.initial_class import guess_initial_class
 from rayraft.ray.machines.disk_survey import read_locations, write_locations
 from rayraft.ray.machines.placement import Place
 from rayraft.ray.machines.storage_checks import check_supports_leases

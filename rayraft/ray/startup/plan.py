@@ -17,7 +17,6 @@ from rayraft.errors import (
     NotEnoughMachines,
     WrongDirectory,
 )
-from rayraft.formats.initial_class import may_replay_with
 from rayraft.raft.quorum import majority
 from rayraft.raft.types import NodeId
 from rayraft.ray.admin.actors import format_node_reasons, spec_from_template
@@ -25,6 +24,7 @@ from rayraft.ray.admin.deadlines import poll, seconds_left
 from rayraft.ray.admin.notices import warn_once
 from rayraft.ray.discovery.names import is_shard, object_name_of, shard_number_of
 from rayraft.ray.discovery.registry import find_record
+from rayraft.ray.formats.initial_class import may_replay_with
 from rayraft.ray.machines.disk_survey import Disk, DiskKind, DiskSurvey, NodeDirectory, alive_machines
 from rayraft.ray.machines.machine_tasks import submit_on_machine
 from rayraft.ray.machines.placement import Machine, Place, eligible_machines, plan

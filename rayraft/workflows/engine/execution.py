@@ -22,7 +22,6 @@ from rayraft.coordination.held import NO_EXPIRY, Holding
 from rayraft.coordination.mailbox import Mailbox
 from rayraft.coordination.workflow_scope import StopExecution, raising
 from rayraft.errors import FlowStopped
-from rayraft.formats.step_keys import LegacyStepKeys
 from rayraft.formats.stored_names import hashing_as_older_worker
 from rayraft.machine.coordination.runs import BACKOFF, CANCELLED, DISCARDED, MISMATCH
 from rayraft.util.uptime import uptime
@@ -50,6 +49,7 @@ from rayraft.workflows.engine.replay_gate import POLL_SECONDS, ReplayGate
 from rayraft.workflows.engine.rules import OWNED_CHILDREN
 from rayraft.workflows.engine.runtime import backend_for, workflow_runtime
 from rayraft.workflows.engine.suspension import Suspender
+from rayraft.workflows.formats.step_keys import LegacyStepKeys
 from rayraft.workflows.outcomes import pack_error
 from rayraft.workflows.values.call_identity import (
     NO_RECEIVER,

@@ -12,7 +12,6 @@ from rayraft.client.interception import register_trampoline
 from rayraft.client.waiting import run_in_thread
 from rayraft.coordination.workflow_scope import StopExecution, ThisStep
 from rayraft.errors import BadCall, StepTimeout
-from rayraft.formats.step_keys import LegacyStepKeys
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.arguments import PLAIN_TYPES
 from rayraft.machine.pickling.by_value import pickling_by_value
@@ -21,6 +20,7 @@ from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.workflows.engine.frames import entry_point
 from rayraft.workflows.engine.results import StepResult
 from rayraft.workflows.engine.runtime import workflow_runtime
+from rayraft.workflows.formats.step_keys import LegacyStepKeys
 from rayraft.workflows.outcomes import Outcome, pack, pack_error, traceback_of, unpack, with_remote_traceback
 from rayraft.workflows.values.classes import Classes, ClassPickler, external
 from rayraft.workflows.values.code import ModuleGlobals

@@ -13,7 +13,6 @@ from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.mailbox import RELEASE_WORKER_SLOT, Mailbox, request, request_many
 from rayraft.coordination.workflow_scope import RunCancelled, StopExecution
 from rayraft.errors import BadCall, FlowStopped, LockLost, Unreadable
-from rayraft.formats.step_keys import LegacyStepKeys
 from rayraft.machine.coordination.retries import MAX_ERROR
 from rayraft.machine.coordination.runs import ARGUMENTS, NO_STORED_CODE, RECORDING, RUNS
 from rayraft.util.backoff import Backoff
@@ -26,6 +25,7 @@ from rayraft.workflows.engine.remote_calls import CallInRun
 from rayraft.workflows.engine.remote_steps import call_here
 from rayraft.workflows.engine.runtime import backend_for, workflow_runtime
 from rayraft.workflows.engine.threads import adopt_threads
+from rayraft.workflows.formats.step_keys import LegacyStepKeys
 from rayraft.workflows.outcomes import (
     Outcome,
     check_size,

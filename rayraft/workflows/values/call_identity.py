@@ -16,7 +16,6 @@ from types import CellType, FrameType
 from typing import Any, Final, NamedTuple
 
 from rayraft.client.handle import Handle
-from rayraft.formats.path_hashes import path_by_parts
 from rayraft.machine.hashing.content import ContentTracker, content_of
 from rayraft.machine.hashing.digest import DIGEST_HOOK, digest_of
 from rayraft.machine.hashing.enums import enum_by_name
@@ -24,6 +23,7 @@ from rayraft.machine.pickling.arguments import PLAIN_TYPES
 from rayraft.util.plain_trees import plain_bytes, plain_tree
 from rayraft.workflows.engine.results import StepResult
 from rayraft.workflows.engine.runtime import workflow_runtime
+from rayraft.workflows.formats.path_hashes import path_by_parts
 from rayraft.workflows.values.attributes import attributes_of, has_own_attributes
 
 Convert = Callable[[Any], Any]  # returns what to hash in place of an object

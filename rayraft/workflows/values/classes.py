@@ -185,7 +185,7 @@ class Classes:
         call = unpickler.load()
         if not unpickler.has_foreign_code:
             return call
-        from rayraft.formats.older_functions import functions_reached_from
+        from rayraft.machine.formats.older_functions import functions_reached_from
 
         members = [member for module in self.modules.values() for member in vars(module).values()]
         for function in functions_reached_from([call, *members]):

@@ -11,9 +11,9 @@ import pytest
 
 import rayraft
 from rayraft.errors import BadCall, BadConfiguration, UpgradeFailed
-from rayraft.formats.moves import EXPORT_SLOTS
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.code.classes import pack_class
+from rayraft.machine.formats.moves import EXPORT_SLOTS
 from rayraft.machine.objects import UPGRADE_COMMAND
 from rayraft.machine.sharding.moves import commands, pages
 from rayraft.machine.sharding.moves.commands import BEGIN_SENDING, DECIDE_MOVE, END_RECEIVING, READ_PAGE, STORE_PAGE

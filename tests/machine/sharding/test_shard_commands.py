@@ -8,10 +8,10 @@ from msgspec.structs import replace
 
 import rayraft
 from rayraft.errors import BadCall, BadConfiguration
-from rayraft.formats.moves import EXPORT_SLOTS, IMPORT_SLOTS, INDEX_KEYS, is_exported_data
 from rayraft.machine.api.change_feed import Poll
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.calls import decode_results, encode_call, unwrap_result
+from rayraft.machine.formats.moves import EXPORT_SLOTS, IMPORT_SLOTS, INDEX_KEYS, is_exported_data
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.sharding.commands import ASSIGN_SHARD, FINISH_MOVES, REPORT_RESHARD, RESHARD_REQUEST

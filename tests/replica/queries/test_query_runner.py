@@ -13,9 +13,9 @@ import pytest
 
 import rayraft
 from rayraft.client.endpoints import ReplyCallback
-from rayraft.formats import keyvalue_1
 from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.checks import query_check
+from rayraft.machine.formats import keyvalue_1
 from rayraft.machine.wire import large_results
 from rayraft.machine.wire.chunks import (
     chunk_has_data,

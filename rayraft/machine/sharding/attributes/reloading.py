@@ -6,9 +6,9 @@ from types import FrameType, FunctionType, ModuleType
 from typing import Any, Final
 
 from rayraft.errors import BadCall
-from rayraft.formats.reload_triggers import is_triggered
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.disk.disk_dict import DiskDict
+from rayraft.machine.formats.reload_triggers import is_triggered
 from rayraft.machine.pickling.recursion import dump_object
 from rayraft.machine.pickling.state import RollbackFailed, query_only_cached_properties
 from rayraft.machine.pickling.unpickling import load_object

@@ -20,7 +20,6 @@ from functools import partial
 from typing import Any
 
 from rayraft.errors import BadCall
-from rayraft.formats.stray_writes import LegacyStrayWatch
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.api.services import Services
 from rayraft.machine.code.layout import attributes_of
@@ -29,6 +28,7 @@ from rayraft.machine.disk.keys import decode_key, encode_key
 from rayraft.machine.disk.rows import TABLE_PREFIX_BYTES, RowFault
 from rayraft.machine.disk.tables import MISSING, StoredTable
 from rayraft.machine.disk.values import record_hash
+from rayraft.machine.formats.stray_writes import LegacyStrayWatch
 from rayraft.machine.hashing.content import content_digest
 from rayraft.machine.sharding.by_key import declared_attributes
 from rayraft.machine.sharding.isolation.foreign_rows import ForeignRows, is_same

@@ -19,9 +19,9 @@ from functools import cached_property, lru_cache
 from types import CodeType, FunctionType, MethodType
 from typing import Any, NamedTuple, cast
 
-from rayraft.formats.foreign_code import StoredCode, describe
 from rayraft.machine.code.functions import closure_values, nested_code_objects, underlying_functions, used_globals
 from rayraft.machine.code.modules import MAIN_MODULE, Sources, main_source
+from rayraft.machine.formats.foreign_code import StoredCode, describe
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.stored_source import is_placeholder
 

@@ -2,7 +2,7 @@
 
 Such bytecode can crash the interpreter, so it is never built. A placeholder takes its place: ordinary code with the
 same variables, which has the stored code in a constant and raises when it is called. A function with a placeholder can
-be stored again without losing anything. `rayraft.formats.older_functions` looks for code to replace it.
+be stored again without losing anything. `rayraft.machine.formats.older_functions` looks for code to replace it.
 """
 
 import inspect

@@ -1,0 +1,1 @@
+"""What only states of format 1 need."""

@@ -1,0 +1,1 @@
+"""What only older logs, snapshots and pickles need. Each module reads one earlier format."""

@@ -1,0 +1,1 @@
+"""What only the directories of older nodes need."""

@@ -1,0 +1,1 @@
+"""What only the histories of older runs need."""
