@@ -8,7 +8,7 @@
 import hashlib
 import pickle
 import secrets
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -27,6 +27,7 @@ _NAME_BYTES = 12
 _SPARE_ENTRIES = 1000
 _THIS_PROCESS = secrets.token_hex(16)
 Reduce = Callable[[Any], Any]
+Constants = dict[str, Any]  # the finished references of one pickled state, by name
 
 
 class Failure(NamedTuple):
@@ -35,26 +36,6 @@ class Failure(NamedTuple):
     function: str
     traceback: str
     cause: BaseException
-
-
-class Constants(Mapping[str, Callable[[], bytes]]):
-    """The finished references of one pickled state, with a function for each that fetches its value."""
-
-    def __init__(self, fetch: Callable[[Any], bytes]) -> None:
-        self.references: dict[str, Any] = {}
-        self._fetch = fetch
-
-    def __getitem__(self, name: str) -> Callable[[], bytes]:
-        return partial(self._fetch, self.references[name])
-
-    def __contains__(self, name: object) -> bool:
-        return name in self.references
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self.references)
-
-    def __len__(self) -> int:
-        return len(self.references)
 
 
 class References:
@@ -72,8 +53,9 @@ class References:
         name = self._restored.get(key)
         return name or hashlib.blake2b(key, digest_size=_NAME_BYTES, key=_THIS_PROCESS.encode()).hexdigest()
 
-    def new_constants(self) -> Constants:
-        return Constants(self._fetch)
+    def fetchers(self, constants: Constants) -> dict[str, Callable[[], bytes]]:
+        """Return a function for each reference that fetches its value."""
+        return {name: partial(self._fetch, reference) for name, reference in constants.items()}
 
     def reduce(self, constants: Constants, reference: Any) -> tuple[Any, ...]:
         name = self._finished.get(reference.binary())
@@ -82,7 +64,7 @@ class References:
             if not is_finished(reference):
                 return load_pending, (name, *_address_of(reference))
             self._finished[reference.binary()] = name
-        constants.references[name] = reference
+        constants[name] = reference
         if name in self._beside:
             return load_constant, (name, self._beside[name])
         return load_constant, (name,)

@@ -99,7 +99,7 @@ class Codec:
         """Pickle the attributes together, so that they keep sharing objects. Raise BadCall."""
         if self._was_small_and_plain and (stream := _dump_if_small_and_plain(values)) is not None:
             return Pickled(stream)
-        constants = self._references.new_constants()
+        constants: Constants = {}
         dump = Dump(self._rules, partial(self._references.reduce, constants), is_state=True)
         try:
             sink, losses = _split(dump, _with_first_items(values))
@@ -117,7 +117,8 @@ class Codec:
         self._was_small_and_plain = not dump.kinds and not sink.buffers and len(stream) < _SMALL_STATE_BYTES
         if self._was_small_and_plain:  # an unchanged state must give the same bytes next time
             stream = _dump_if_small_and_plain(values) or stream
-        return Pickled(stream, sink.buffers, constants, Findings(values, dump.kinds, losses, constants))
+        findings = Findings(values, dump.kinds, losses, constants)
+        return Pickled(stream, sink.buffers, self._references.fetchers(constants), findings)
 
     def _explain(self, values: Mapping[str, Any], culprit: Any, error: Exception, failing: list[str]) -> str:
         path = None if culprit is None else path_to(culprit, values, self._actor)
@@ -202,7 +203,7 @@ class Codec:
     def _load_copy(self, stream: bytes, buffers: Sequence[memoryview], constants: Constants) -> Any:
         """Load a state without changing the live one. Return None if that is impossible."""
         live: Loaders = {
-            (references.__name__, references.load_constant.__name__): lambda name, *_: constants.references[name],
+            (references.__name__, references.load_constant.__name__): lambda name, *_: constants[name],
             (load_method.__module__, load_method.__name__): load_method_in_trial,
             (Foreign.__module__, Foreign.__name__): Foreign,  # opening a handle makes Ray load its class again
         }
@@ -222,7 +223,7 @@ class Codec:
         def fails(value: Any) -> bool:
             try:
                 sink, _ = self._dump_aside(value)
-                self._load_copy(b"".join(sink.parts), sink.buffers, self._references.new_constants())
+                self._load_copy(b"".join(sink.parts), sink.buffers, {})
             except Exception:
                 return True
             return False
