@@ -93,7 +93,6 @@ MOVED = {
     "coordination.replay.runtime": "workflows.engine.runtime",
     "coordination.replay.suspension": "workflows.engine.suspension",
     "coordination.replay.worker": "workflows.engine.worker",
-    "coordination.run_calls": "workflows.run_calls",
     "coordination.run_upgrade": "workflows.run_upgrade",
     "coordination.schedules": "workflows.schedules",
     "coordination.spill_storage": "workflows.spill_storage",

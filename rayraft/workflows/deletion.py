@@ -1,4 +1,4 @@
-"""What a client reports after it has deleted history. The coordinator gives back the inputs."""
+"""What a client does after it has deleted history. The coordinator gives back the inputs."""
 
 import logging
 from collections.abc import Mapping
@@ -6,6 +6,7 @@ from typing import Any
 
 from rayraft.machine.coordination.holdings import FINISHED, HOLDING, REMOVAL
 from rayraft.machine.coordination.runs import CANCELLED, DONE, FAILED, Step
+from rayraft.workflows.outcomes import remove_files, spilled_files
 
 log = logging.getLogger("rayraft")
 
@@ -26,13 +27,14 @@ def warn_of_lost_jobs(name: str, status: Mapping[str, Any], history: Mapping[str
         )
 
 
-def report_deletion(name: str, status: Mapping[str, Any], history: Mapping[str, Step], *, keeps_messages: bool) -> None:
+def finish_deletion(name: str, status: Mapping[str, Any], history: Mapping[str, Step], *, keeps_messages: bool) -> None:
+    """Remove the spilled results of a deleted run, and warn of what it has left undone."""
+    remove_files(spilled_files(entry[3] for entry in history.values()))
     if status.get("cleaning_up") or (status.get("steps") and status["state"] not in (DONE, FAILED, CANCELLED)):
         log.warning(
             "the run %r was deleted without its cleanup: to run that, cancel() and wait for result() first", name
         )
     if keeps_messages and (unread := status.get("unread_messages")):
-        log.warning(
-            "the run %r was deleted with %d unread message(s): the next run of that name receives them", name, unread
-        )
+        text = "the run %r was deleted with %d unread message(s): the next run of that name receives them"
+        log.warning(text, name, unread)
     warn_of_lost_jobs(name, status, history)

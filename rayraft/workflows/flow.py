@@ -35,7 +35,7 @@ from rayraft.coordination.primitive import Primitive, check_delay, check_timeout
 from rayraft.errors import BadCall, FlowStopped, FlowTimeout, LockLost, RayraftError
 from rayraft.machine.calls import Pickled
 from rayraft.machine.coordination.flows import DEATHS
-from rayraft.machine.coordination.pools import CLOSED, SHARED_POOL
+from rayraft.machine.coordination.pools import CLOSED
 from rayraft.machine.coordination.runs import (
     ARGUMENTS,
     CANCELLED,
@@ -60,7 +60,7 @@ from rayraft.machine.pickling.arguments import pickle_value
 from rayraft.machine.pickling.portable import find_code, load_with_stubs
 from rayraft.machine.pickling.unpickling import LOADS_OVERRIDE, loads_result
 from rayraft.util.parameters import RUN_TIMEOUT, Duration, normalize_arguments
-from rayraft.workflows.deletion import report_deletion, warn_of_lost_jobs
+from rayraft.workflows.deletion import finish_deletion, warn_of_lost_jobs
 from rayraft.workflows.effects.children import (
     ChildResult,
     ParentCall,
@@ -77,7 +77,6 @@ from rayraft.workflows.engine.worker import ContinueAsNew, acquire_run, execute_
 from rayraft.workflows.foreign_jobs import forward_jobs
 from rayraft.workflows.outcomes import Outcome, check_size, remove_files, spilled_files, with_remote_traceback
 from rayraft.workflows.paused_runs import resume_paused
-from rayraft.workflows.run_calls import RunCalls
 from rayraft.workflows.values.call_identity import NO_RECEIVER, OLDER_FORMS, Receiver, call_hash, stable_content
 from rayraft.workflows.values.classes import Classes
 from rayraft.workflows.values.code import Call, PackedCode, flag_as_archived, pack_code, pack_code_as_source
@@ -254,11 +253,11 @@ class Flow(Primitive):
         cleanup: Timeouts | None = None  # set once the run is known to be cancelled
         may_be_paused = parent is None  # a parent just waits, because it would take the error for its child's failure
 
-        def send(data: bytes, *submission: Any) -> WaitGenerator[Any]:
-            awaits_cleanup = [cleanup is not None or parent is not None] if submission else []
+        def send(data: bytes, submission: list[Any]) -> WaitGenerator[Any]:
+            awaits_cleanup = cleanup is not None or parent is not None
             wait, retry_failed = (cleanup or limits).seconds_left, self._is_fresh and bool(data)
             check_after = PAUSE_CHECK_SECONDS if may_be_paused else None
-            args = data, may_execute, retry_failed, *submission, *awaits_cleanup
+            args = data, may_execute, retry_failed, submission, awaits_cleanup
             acquire = partial(acquire_run, self._coordinator, self.name, wait, *args, max_queued_s=check_after)
             return acquire() if parent is None else parent.wait_in_line(acquire)
 
@@ -328,7 +327,7 @@ class Flow(Primitive):
         return outcome
 
     def _outcome(self, *, must_exist: bool = True) -> WaitGenerator[Outcome | None]:
-        record = yield from RunCalls(self._coordinator).outcome(self.name)
+        record = yield LazyCall(check_coordinator(self._coordinator).run_outcome, self.name)
         if record is None and must_exist:
             problem = "has been deleted" if self._is_started else "does not exist"
             raise BadCall(
@@ -382,17 +381,15 @@ class Flow(Primitive):
         ensure_workers = SyncOrAsync(lambda: host.ensure_workers(group, modules))
         pools = _worker_pools_by_handle.setdefault(group, {})
 
-        def send(data: bytes, *submission: Any) -> WaitGenerator[Any]:
+        def send(data: bytes, submission: list[Any]) -> WaitGenerator[Any]:
             while True:
                 # Create the pool before the run, because this process may exit between the two.
                 if (pool := pools.get(modules)) is None:
                     pool = pools[modules] = yield ensure_workers
                 if data and (other := other_python_of(group)) is not None:
                     data = other.check_pickle(f"the run {self.name!r}", data)
-                extra_args = () if pool == SHARED_POOL and not submission else (pool, *submission)
-                if (
-                    response := (yield LazyCall(group.begin_run, self.name, data, host.now(), delay, *extra_args))
-                ) != CLOSED:
+                response = yield LazyCall(group.begin_run, self.name, data, host.now(), delay, pool, submission)
+                if response != CLOSED:
                     return response
                 pools.pop(modules, None)
 
@@ -593,10 +590,10 @@ class Flow(Primitive):
         return (yield from perform_recorded_operation(self, "terminate", partial(self._cancel, cleanup=False)))  # type: ignore[no-any-return]
 
     def _cancel(self, *, cleanup: bool) -> WaitGenerator[bool]:
-        cancelled = yield from RunCalls(self._coordinator).cancel(self.name, cleanup)
+        cancelled = yield LazyCall(check_coordinator(self._coordinator).cancel_run, self.name, cleanup)
         yield from forward_jobs(self._coordinator)
         yield from self._restore_workers()
-        return cancelled
+        return bool(cancelled)
 
     @sync_and_async
     def retry(self, step: int | None = None, *, discard_messages: bool = False) -> WaitGenerator[bool]:
@@ -637,12 +634,21 @@ class Flow(Primitive):
             raise BadCall(
                 f"the run {self.name!r} has no step {step}: `rayraft flows steps` lists its {status['steps']} steps"
             )
-        rewound = yield from RunCalls(group).rewind(self.name, keep_count, discards_messages)
-        if rewound:
-            warn_of_lost_jobs(self.name, status, dict(history), keep_count)
+        while not (yield LazyCall(group.rewind_run, self.name, keep_count, discards_messages)):
+            if blockers := (yield LazyCall(group.rewind_blockers, self.name, keep_count)):
+                more = f" and {len(blockers) - 5} more" if len(blockers) > 5 else ""
+                raise BadCall(
+                    f"rewinding {self.name!r} would skip the cleanup of {', '.join(map(repr, blockers[:5]))}{more}. "
+                    "Let each of these runs finish, or cancel() it and wait for its result(), or terminate() it to "
+                    "skip its cleanup. Then rewind again"
+                )
+            record = yield LazyCall(group.run_outcome, self.name)
+            if not (record and record[0]) or record[0][0] == DONE:  # otherwise the last cleanup has just ended
+                return False
+        warn_of_lost_jobs(self.name, status, dict(history), keep_count)
         needed = spilled_files(entry[3] for _, entry in history[:keep_count])
-        remove_files({*spilled_files(entry[3] for _, entry in history[keep_count:])} - {*needed} if rewound else ())
-        return rewound
+        remove_files({*spilled_files(entry[3] for _, entry in history[keep_count:])} - {*needed})
+        return True
 
     @sync_and_async
     def forget(self, *, discard_messages: bool = False) -> WaitGenerator[bool]:
@@ -661,19 +667,18 @@ class Flow(Primitive):
         return forgotten
 
     def _forget(self, caller: str, discards_messages: bool) -> WaitGenerator[bool]:
-        history = dict((yield from self._history()))
-        files = spilled_files(entry[3] for entry in history.values())
         status = yield from self._status()
-        response = yield from RunCalls(self._coordinator).delete(self.name, caller, discards_messages)
+        history = dict((yield from self._history()))
+        # Whether the run was deleted, or the name of a run other than the caller that needs it.
+        response = yield LazyCall(self._coordinator.delete_run, self.name, caller, discards_messages)
         yield from forward_jobs(self._coordinator)
         if response is True:
-            report_deletion(self.name, status, history, keeps_messages=not discards_messages)
-        if isinstance(response, str):
+            finish_deletion(self.name, status, history, keeps_messages=not discards_messages)
+        elif isinstance(response, str):
             log.warning(
                 f"the run {self.name!r} is kept, because {response!r} may still need its result. Forget that run "
                 "first, or rewind it with retry(step=...)"
             )
-        remove_files(files if response is True else ())
         return response is True
 
     def _history(self) -> WaitGenerator[list[tuple[str, Step]]]:

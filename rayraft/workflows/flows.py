@@ -1,25 +1,24 @@
 """`rayraft.Flows`: all workflow runs of a coordinator."""
 
 from collections.abc import Callable, Iterable, Iterator
-from itertools import islice
+from itertools import batched, islice
 from typing import Any, Final
 
 from rayraft.client.handle import Handle, other_python_of
 from rayraft.client.waiting import wait
+from rayraft.coordination.coordinator_check import check_coordinator
 from rayraft.errors import BadCall
 from rayraft.formats.api_names import CURRENT_RUN_STATE_NAMES
 from rayraft.machine.coordination.runs import CANCELLED, DONE, FAILED, LEFT, RESTING, RUNS, WAITING, WORKING
 from rayraft.machine.coordination.schedules import RUN_PREFIX
 from rayraft.machine.paused_runs import describe_pause
 from rayraft.util.parameters import Duration, logged_duration
-from rayraft.workflows.deletion import report_deletion
+from rayraft.workflows.deletion import finish_deletion
 from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, Branch, current_run_name
 from rayraft.workflows.engine.runtime import backend_for
 from rayraft.workflows.flow import Flow
 from rayraft.workflows.foreign_jobs import forward_jobs
-from rayraft.workflows.outcomes import remove_files, spilled_files
 from rayraft.workflows.paused_runs import resume_paused
-from rayraft.workflows.run_calls import RunCalls
 from rayraft.workflows.run_upgrade import RunUpgrade
 
 PAGE_SIZE = 1000  # runs per query
@@ -47,7 +46,7 @@ class Flows:
     def _coordinator(self) -> Handle:
         if isinstance(CURRENT_WORKFLOW_SCOPE.get(), Branch):
             raise BadCall("a replay would see different runs than this execution: use rayraft.Flows inside a step")
-        return self._handle
+        return check_coordinator(self._handle)
 
     def list(
         self, prefix: str = "", *, state: States = None, after: str = "", limit: int | None = None
@@ -65,12 +64,12 @@ class Flows:
         if limit is not None and (type(limit) is not int or limit < 0):
             raise BadCall(f"limit must be a non-negative integer, or None for all runs, not {limit!r}")
         states, page_size = _check_states(state, STATES), min(PAGE_SIZE, limit or PAGE_SIZE)
-        runs = RunCalls(self._coordinator).statuses(prefix, states, after, page_size)
+        runs = _statuses(self._coordinator, prefix, states, after, page_size)
         return ((name, describe_pause(status)) for name, status in islice(runs, limit))
 
     def counts(self, prefix: str = "") -> dict[str, int]:
         """Return the number of runs in each state, counting those whose names start with ``prefix``."""
-        return RunCalls(self._coordinator).counts(prefix)
+        return dict(self._coordinator.count_runs(prefix))
 
     def resume(self, prefix: str = "") -> int:
         """Resume the paused runs whose names start with ``prefix``, and their children. Return how many there were.
@@ -122,18 +121,20 @@ class Flows:
         """
         group, age = self._coordinator, logged_duration(0).check("older_than", older_than)
         before, count = backend_for(group).now() - age, 0
-        states, is_final = _check_states(state, FINISHED_STATES) or FINISHED_STATES, False
-        while not is_final:  # deleting a parent frees its children
-            runs, deleted, kept = self.list(prefix, state=states), 0, 0
-            while page := [*islice(runs, PAGE_SIZE)]:
-                old = {
-                    name: run for name, run in page if not run["cleaning_up"] and (not age or run["since"] <= before)
-                }
+        states = _check_states(state, FINISHED_STATES) or FINISHED_STATES
+        while True:
+            deleted = kept = 0
+            for page in batched(self.list(prefix, state=states), PAGE_SIZE, strict=False):
+                old = [(name, run) for name, run in page if not age or run["since"] <= before]
                 for each in FINISHED_STATES:
-                    statuses = {name: run for name, run in old.items() if run["state"] == each}
-                    deleted += (forgotten := self._forget(statuses, each, discard_messages))
+                    statuses = {name: run for name, run in old if run["state"] == each and not run["cleaning_up"]}
+                    forgotten = self._forget(statuses, each, discard_messages)
+                    deleted += forgotten
                     kept += len(statuses) - forgotten
-            count, is_final = count + deleted, not (deleted and kept and {*states} != {DONE})
+            count += deleted
+            may_have_freed_children = deleted and kept and {*states} != {DONE}
+            if not may_have_freed_children:
+                break
         wait(forward_jobs(group))
         return count
 
@@ -147,13 +148,12 @@ class Flows:
         }
         for name, status in separate.items():
             history = dict(wait(Flow(group, name)._history()))
-            forgotten = RunCalls(group).delete_many([name], state, current_run_name(), discards_messages)
-            count += forgotten
-            if forgotten:
-                report_deletion(name, status, history, keeps_messages=not discards_messages)
-                remove_files(spilled_files(entry[3] for entry in history.values()))
-        names = [name for name in statuses if name not in separate]
-        return count + (RunCalls(group).delete_many(names, state, current_run_name()) if names else 0)
+            if group.forget_runs([name], state, current_run_name(), discards_messages):
+                finish_deletion(name, status, history, keeps_messages=not discards_messages)
+                count += 1
+        if names := [name for name in statuses if name not in separate]:
+            count += group.forget_runs(names, state, current_run_name())
+        return count
 
     def set_retention(self, period: Duration | None) -> None:
         """Delete each run automatically ``period`` seconds after it finishes. None, the default, keeps all runs."""
@@ -166,14 +166,20 @@ class Flows:
         return (self._coordinator.look(RUNS) or {}).get("retention")
 
 
+def _statuses(
+    group: Handle, prefix: str, states: tuple[str, ...], after: str, page_size: int
+) -> Iterator[tuple[str, Any]]:
+    while page := group.list_runs(prefix, states, after, page_size):
+        yield from page.items()
+        if len(page) < page_size:
+            return
+        after = next(reversed(page))
+
+
 def _check_states(given: States, allowed: tuple[str, ...]) -> tuple[str, ...]:
-    states = (
-        ()
-        if given is None
-        else tuple(given)
-        if isinstance(given, Iterable) and not isinstance(given, str)
-        else (given,)
-    )
+    if given is None:
+        return ()
+    states = tuple(given) if isinstance(given, Iterable) and not isinstance(given, str) else (given,)
     states = tuple(CURRENT_RUN_STATE_NAMES.get(state, state) if isinstance(state, str) else state for state in states)
     if any(state not in allowed for state in states):
         raise BadCall(f"state must be one or more of {', '.join(allowed)}, not {given!r}")

@@ -23,13 +23,9 @@ def resume_paused(coordinator: Handle, prefix: str, *, exact: bool) -> WaitGener
         if summary.get("paused"):
             modules = former.partition(POOL_KEY_SEPARATOR)[2]
             pool = yield SyncOrAsync(partial(backend_for(coordinator).ensure_workers, coordinator, modules))
-            moved += yield LazyCall(Method(coordinator, "leave_pool", is_command=True), former, pool, prefix, exact)
-    inherited = yield from _resume_inherited(coordinator, prefix, exact=exact)
+            moved += yield LazyCall(coordinator.leave_pool, former, pool, prefix, exact)
+    inherited = 0
+    if (yield from count_paused(coordinator, prefix)):
+        resume = Method(coordinator, RESUME_RUNS, is_command=True)
+        inherited = yield LazyCall(resume, prefix, exact, backend_for(coordinator).now())
     return max(moved, inherited)  # a copy's runs may be paused for both reasons
-
-
-def _resume_inherited(coordinator: Handle, prefix: str, *, exact: bool) -> WaitGenerator[int]:
-    if not (yield from count_paused(coordinator, prefix)):
-        return 0
-    now = backend_for(coordinator).now()
-    return int((yield LazyCall(Method(coordinator, RESUME_RUNS, is_command=True), prefix, exact, now)))

@@ -200,11 +200,8 @@ class RunGrant(Holding):
         run.cancellation.raise_before_call(claim)
         if claim.entry is None:
             run.gate.block(claim)
-            before = CURRENT_WORKFLOW_SCOPE.set(None)
-            try:
+            with CURRENT_WORKFLOW_SCOPE.set(None):
                 run.recorder.record(claim.make_entry(True, pickle_value(check(claim))))
-            finally:
-                CURRENT_WORKFLOW_SCOPE.reset(before)
         return bool(RecordedResult(claim).deliver(claim.branch).get())
 
     def restart_ttl(self) -> bool:

@@ -31,11 +31,9 @@ MAX_ATTEMPTS = 3  # failed launches before the runs fail
 INITIAL_BACKOFF, MAX_BACKOFF = 2.0, 60.0  # seconds between launches
 CLIENT_LAUNCH_GRACE_SECONDS = 10.0  # time for the client that opens a pool to create its workers
 NO_WORKERS_MESSAGE = (
-    "no worker can be started in the runtime environment of this run: {}. Call start() on rayraft.Flow(coordinator, "
-    "name, function, ...) to resume it in the caller's environment, or fix the cause and call retry()"
-)
-ENVIRONMENT_BROKEN_REASON = (
-    "Ray cannot set it up, or rayraft is not installed in it (see runtime_env_setup-*.log in Ray's logs)"
+    "no worker can be started in the runtime environment of this run: Ray cannot set it up, or rayraft is not "
+    "installed in it (see runtime_env_setup-*.log in Ray's logs). Call start() on rayraft.Flow(coordinator, name, "
+    "function, ...) to resume it in the caller's environment, or fix the cause and call retry()"
 )
 
 
@@ -93,19 +91,15 @@ class PoolReconciler:
         launches = self._launch_attempts_by_pool.setdefault(key, LaunchAttempts())
         if time.monotonic() < launches.backoff.retry_at or launches.is_in_progress:
             return
-        if launches.latest_launch is not None:
-            error = launches.latest_launch.exception()
-            if error is not None:
-                log.warning("cannot create workflow workers for %r: %s", self._group, type(error).__name__)
+        if launches.latest_launch is not None and (error := launches.latest_launch.exception()) is not None:
+            log.warning("cannot create workflow workers for %r: %s", self._group, type(error).__name__)
         environment = find_environment(self._group, key)
         if launches.backoff.attempts >= MAX_ATTEMPTS and not has_actors:
             if environment is None:
                 self._coordinator.pause_pool(key)
                 del self._launch_attempts_by_pool[key]
                 return
-            reason = NO_WORKERS_MESSAGE.format(ENVIRONMENT_BROKEN_REASON)
-            failed_runs = self._coordinator.fail_pool(key, pack_error(FlowStopped(reason)), reason)
-            if failed_runs:
+            if self._coordinator.fail_pool(key, pack_error(FlowStopped(NO_WORKERS_MESSAGE)), NO_WORKERS_MESSAGE):
                 del self._launch_attempts_by_pool[key]
                 return
         generation = self._coordinator.open_pool(key, time.time())
