@@ -173,7 +173,8 @@ def _is_worthwhile(chosen: Iterable[Parts]) -> bool:
 def _changeable_ids(state: dict[str, Any], owner: Any, variables: list[Any]) -> set[int]:
     """Return the IDs of the parts of ``variables``, and of all that a pickle of ``state`` includes."""
     pickler = ExtendedPickler(io.BytesIO(), PICKLE_PROTOCOL)
-    pickler.reducer_override = state_reducer([owner], lambda visit: lambda buffer: False, Losses())
+    reducer = state_reducer([owner], lambda visit: lambda buffer: False, Losses())
+    pickler.reducer_override = reducer  # type: ignore[method-assign, assignment]
     with dumping_state():
         pickler.dump(state)
     pickled = (part for _, part in pickler.memo.copy().values())
