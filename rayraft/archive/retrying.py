@@ -4,13 +4,11 @@ import random
 import time
 from collections.abc import Callable, Iterator, Sequence
 from itertools import dropwhile
-from typing import TypeVar
 
 from rayraft.archive.bucket import Bucket, StoredObject, StoreFailure, failure_of
 from rayraft.errors import ArchiveUnavailable
 from rayraft.util.backoff import Backoff
 
-T = TypeVar("T")
 DEFAULT_PATIENCE_SECONDS = 120.0
 FIRST_BACKOFF_SECONDS = 0.25
 MAX_BACKOFF_SECONDS = 8.0
@@ -67,7 +65,7 @@ class RetryingBucket:
     def delete(self, names: Sequence[str]) -> None:
         self._bucket.delete(names)  # only cleanup deletes, and nobody should wait for it
 
-    def retry(self, request: Callable[[], T]) -> T:
+    def retry[T](self, request: Callable[[], T]) -> T:
         """Return the result of an idempotent request to this store. Raises its last ArchiveUnavailable."""
         failed_at, backoff = None, Backoff(FIRST_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
         while True:

@@ -2,7 +2,7 @@
 
 import io
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -29,7 +29,6 @@ from rayraft.storage.snapshot.file_format import verify_snapshot
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
 
-T = TypeVar("T")
 MAX_ATTEMPTS = 3  # a pass is repeated if retention deletes the state that was the latest at its start
 
 
@@ -141,7 +140,7 @@ class VerificationPass:
             self._bytes += len(data)
             yield name, data
 
-    def _decode(self, decode: Callable[[str, str, bytes], T], name: str, data: bytes) -> T | None:
+    def _decode[T](self, decode: Callable[[str, str, bytes], T], name: str, data: bytes) -> T | None:
         try:
             return decode(self._chain.url, name, data)
         except DamagedArchive as error:  # keep only the problem from `damaged_error`

@@ -9,7 +9,7 @@ import dataclasses
 import inspect
 import types
 from collections.abc import Callable, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from rayraft.durable_actors import hosting, methods
 from rayraft.durable_actors.declaration import DECLARATION_ATTRIBUTE, USAGE, Declaration, source_of_key
@@ -19,11 +19,9 @@ from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
 
 __name__ = stored_module(__name__)
 
-Class = TypeVar("Class", bound=type)
-
 
 @normalize_arguments
-def durable(
+def durable[Class: type](
     *attributes: str,
     store: str = "",
     key: str | Callable[[Any], str] | None = None,

@@ -8,7 +8,6 @@ import time
 import weakref
 from collections import deque
 from functools import partial
-from typing import TypeVar
 
 from rayraft.client.endpoints import PendingReply, ReplyCallback
 from rayraft.client.process.interrupts import SafeCondition, SafeEvent, wait_for
@@ -26,7 +25,6 @@ from rayraft.util.backoff import Backoff
 from rayraft.util.per_process import PerProcess, Process, current_process, per_process_lock
 
 log = logging.getLogger("rayraft")
-T = TypeVar("T")
 INITIAL_BACKOFF, MAX_BACKOFF = 0.05, 2.0  # seconds between attempts to connect
 MAX_SILENT_CHECKS = 3  # heartbeat intervals without a byte from the gateway, after which the connection is replaced
 CHECKS_PER_PING = 3
@@ -82,7 +80,7 @@ class GatewayConnection:
             done(GatewayError(f"the network to the gateway at {self.address} is congested"))
         return None
 
-    def request(self, request: protocol.ControlRequest, result_type: type[T], timeout_s: float) -> T:
+    def request[T](self, request: protocol.ControlRequest, result_type: type[T], timeout_s: float) -> T:
         """Return the result of a control request, which is resent after an outage, or raise the gateway's error.
 
         Raise GatewayError after ``timeout_s`` seconds, or as soon as it is clear that retrying does not help.

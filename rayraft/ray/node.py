@@ -6,7 +6,7 @@ Every client that looks a node up loads this class, so only its constructor impo
 from __future__ import annotations  # Ray reads the signatures
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import ray
 
@@ -23,10 +23,8 @@ if TYPE_CHECKING:
     from rayraft.ray.spec import ArchiveSeed, NodeReport, NodeSpec
     from rayraft.storage.backup import BackupHeader
 
-Method = TypeVar("Method", bound=Callable[..., Any])
 
-
-def in_concurrency_group(threads: str) -> Callable[[Method], Method]:
+def in_concurrency_group[Method: Callable[..., Any]](threads: str) -> Callable[[Method], Method]:
     """Assign a method to one of the `concurrency_groups`."""
 
     def mark(method: Method) -> Method:

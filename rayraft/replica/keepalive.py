@@ -1,14 +1,13 @@
 """Keeping the leader in place during work that cannot be split into turns: a large command, result or message."""
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from rayraft.machine.user_code import UserCall
 from rayraft.raft.raft import Raft
 from rayraft.raft.types import NO_NODE, AnyMessage, Heartbeat, HeartbeatResponse
 from rayraft.replica.queries.standby_thread import Standby
 
-Value = TypeVar("Value")
 MAX_ELECTION_TIMEOUTS = 30  # work that takes longer counts as hung
 
 
@@ -34,11 +33,11 @@ class Keepalive:
         self.is_watching_result = False
         self._next_response_at = 0.0
 
-    def run(self, work: Callable[..., Value], *args: Any) -> Value:
+    def run[Value](self, work: Callable[..., Value], *args: Any) -> Value:
         self.has_run = True
         return self.watch(work, *args)
 
-    def watch(self, work: Callable[..., Value], *args: Any) -> Value:
+    def watch[Value](self, work: Callable[..., Value], *args: Any) -> Value:
         """Like `run`, for work that is usually short: invariant 3 applies only if it turns out to be long."""
         return work(*args) if self._standby is None else self._standby.run(self._send_until_done, work, *args)
 

@@ -2,12 +2,11 @@
 
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from rayraft.errors import ArchiveError
 from rayraft.util.backoff import Backoff
 
-T = TypeVar("T")
 # Starts a task, which never raises. The writer's next step should follow soon after the task ends.
 type RunInBackground = Callable[[Callable[[], None]], None]
 
@@ -38,7 +37,7 @@ class BackgroundLane:
     def is_ready(self) -> bool:
         return self._running is None and self._clock() >= self._backoff.retry_at
 
-    def start(self, task: Callable[[], T], on_success: Callable[[T], None]) -> None:
+    def start[T](self, task: Callable[[], T], on_success: Callable[[T], None]) -> None:
         assert self._running is None
         outcome: Future[T] = Future()
         self._running = RunningTask(outcome, on_success)

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from rayraft.errors import LostDisk, StorageError, WrongDirectory
 from rayraft.lab.chaos import admin, images
@@ -25,8 +25,6 @@ from rayraft.lab.chaos.testbed.machines import HEAD, BedError, Direction, paused
 from rayraft.ray.admin.deadlines import FOREVER, deadline_expired, seconds_left
 from rayraft.ray.discovery.names import SHARD_DIRECTORY_PREFIX
 from rayraft.storage.guards.identity import read_identity
-
-T = TypeVar("T")
 
 RECOVERY_TIMEOUT_SECONDS: Final = 240.0  # the timeout for a group to become healthy after a fault
 TYPICAL_ADMIN_OPERATION_SECONDS: Final = 4.0  # the approximate duration of an admin operation
@@ -174,7 +172,7 @@ class Nemesis:
 
     # --- target selection ---------------------------------------------------------------------------------------------
 
-    def _choose_target(self, among: Sequence[T], otherwise: str = "no node is responding") -> T:
+    def _choose_target[T](self, among: Sequence[T], otherwise: str = "no node is responding") -> T:
         if not among:
             raise BedError(otherwise)
         return among[self._target_selection_seed % len(among)]

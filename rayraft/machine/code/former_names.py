@@ -3,18 +3,17 @@
 import sys
 from collections.abc import Callable, Iterable
 from importlib.util import find_spec
-from typing import Any, TypeVar
+from typing import Any
 
 from rayraft.errors import BadConfiguration
 from rayraft.machine.user_class import unwrap_user_class
 
-Cls = TypeVar("Cls", bound=type)
 type ModuleAndName = tuple[str, str]  # module, name
 _FORMER_NAMES_ATTRIBUTE = "__rayraft_formerly__"
 classes_by_former_name: dict[ModuleAndName, type] = {}  # classes imported in this process, by former name
 
 
-def renamed_from(*names: str) -> Callable[[Cls], Cls]:
+def renamed_from[Cls: type](*names: str) -> Callable[[Cls], Cls]:
     """Declare the former names of a class: ``@rayraft.renamed_from("models.Item")``.
 
     Objects stored under a former name still load after the class is renamed or moved to another module.

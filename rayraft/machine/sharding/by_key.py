@@ -1,16 +1,15 @@
 """Declare how an object is split by key."""
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from rayraft.errors import BadCall, BadConfiguration
 from rayraft.machine.disk.disk_dict import DiskDict
 
-Class = TypeVar("Class", bound=type)
 _BY_KEY_ATTRIBUTE = "__rayraft_by_key__"
 
 
-def by_key(*attributes: str) -> Callable[[Class], Class]:
+def by_key[Class: type](*attributes: str) -> Callable[[Class], Class]:
     """Declare which attributes of a class are dicts, sets or DiskDicts partitioned by key.
 
     ```python

@@ -11,12 +11,11 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 from rayraft.machine.object_thread import Jobs, serve, settle
 from rayraft.machine.user_code import UserCall
 
-Value = TypeVar("Value")
 TakeOver = Callable[[UserCall], None]  # runs the event loop until the call has ended
 CHECKS_PER_TIME_LIMIT = 4
 _takeover = threading.local()  # on a standby thread, ``jobs`` leads to the node thread
@@ -49,7 +48,7 @@ class Standby:
         self._is_awake = False
         self._wakeups: SimpleQueue[float | None] | None = None
 
-    def run(self, take_over: TakeOver, work: Callable[..., Value], *args: Any) -> Value:
+    def run[Value](self, take_over: TakeOver, work: Callable[..., Value], *args: Any) -> Value:
         """Return ``work(*args)``. If it exceeds the time limit, the standby thread calls ``take_over`` meanwhile."""
         self._watched = take_over, time.monotonic() + self.time_limit
         try:

@@ -6,7 +6,7 @@ from collections.abc import Callable, MutableSequence, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from queue import SimpleQueue
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 from msgspec.structs import replace
 from rocksdict import Rdict, WriteBatch
@@ -40,7 +40,6 @@ from rayraft.storage.log.rocks_open import (
 from rayraft.storage.log.sync_watermark import SyncPoint, SyncWatermark
 from rayraft.storage.space import disk_failed_error, path_exists, translate_disk_errors
 
-T = TypeVar("T")
 _STORE_CLOSED_MESSAGE = "the store is closed"
 WAL_CHECK_INTERVAL = 128  # writes between checks for a new write-ahead log (`preallocate_wal`)
 _WHOLE_LOG = 1  # the index that DamagedLog reports if no entry can be trusted
@@ -517,7 +516,7 @@ class RocksLogStore:
 
     # --- disk access --------------------------------------------------------------------------------------------------
 
-    def _get(self, key: bytes, decode: Callable[[memoryview], T], index: int) -> T | None:
+    def _get[T](self, key: bytes, decode: Callable[[memoryview], T], index: int) -> T | None:
         """Return the record at ``key``, or None. Raises DamagedLog, reporting ``index``, if it is corrupt."""
         try:
             value: bytes | None = self._db.get(key)
