@@ -8,7 +8,7 @@ import pytest
 
 import rayraft
 from rayraft import Flow, PartsFailed, Progress
-from rayraft.coordination.workflow_scope import not_in_workflows
+from rayraft.client.interception import not_in_workflows
 from rayraft.errors import BadCall
 from rayraft.machine.coordination import ledgers
 from rayraft.machine.coordination.retries import AT_ONCE
