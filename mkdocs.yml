@@ -44,6 +44,7 @@ nav:
       - reference/cli.md
       - reference/settings.md
       - reference/errors.md
+      - reference/limits.md
       - reference/state.md
       - reference/workflows.md
       - reference/performance.md

@@ -25,7 +25,7 @@ WITHOUT_RAY = {"guides/classes", "guides/testing", "guides/waiting", "operations
 EXPENSIVE = {"operations/backups", "operations/failures", "operations/members"}
 
 # Every example on these pages must run. One that only illustrates goes in a `text` block.
-TUTORIALS = [page for page in PAGES if page.parent.name in ("getting-started", "guides")]
+TUTORIALS = [page for page in PAGES if page_id(page).startswith(("getting-started/", "guides/"))]
 # These commands install packages and manage the reader's machines. The tests' own environment and Ray replace them.
 SETUP = ("pip install", "ray get-auth-token", "ray stop", "ssh")
 # The files and commands that `program` leaves out, by their first words, and the test file that runs them instead.
