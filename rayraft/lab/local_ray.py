@@ -15,9 +15,9 @@ import ray
 
 from rayraft.lab.janitor import Janitor
 from rayraft.lab.offline import mirror_home, offline_environment
-from rayraft.ray.embedding import preserve_env_vars
 from rayraft.ray.private import own_ray_processes
 from rayraft.ray.session import ray_session
+from rayraft.util.env_vars import preserve_env_vars
 
 TOKEN_FILE: Final = ".ray/auth_token"
 _AGENT_COMMAND: Final = re.compile(rb"^ray::\w+Agent|/agent(/main)?\.py\0")  # after and before it sets its title

@@ -16,7 +16,7 @@ from pathlib import Path
 from rayraft.errors import BadConfiguration
 from rayraft.lab.janitor import Janitor
 from rayraft.lab.ports import reserve_port
-from rayraft.ray.embedding import preserve_env_vars
+from rayraft.util.env_vars import preserve_env_vars
 
 BINARY_VARIABLE = "RAYRAFT_WEED"
 NOT_INSTALLED = f"SeaweedFS is not installed: put `weed` on the PATH, or set {BINARY_VARIABLE} to its location"

@@ -3,14 +3,14 @@
 import contextlib
 import faulthandler
 import logging
-import os
 import signal
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import ray
 
+from rayraft.util.env_vars import preserve_env_vars
 from rayraft.util.linux import save_signal_handler
 from rayraft.util.locks import new_rlock
 
@@ -28,17 +28,6 @@ def init_ray(**options: Any) -> None:
         finally:
             if not had_faulthandler:
                 faulthandler.disable()
-
-
-@contextlib.contextmanager
-def preserve_env_vars(names: Iterable[str]) -> Iterator[None]:
-    """Restore these environment variables on exit."""
-    before = {name: os.environ.get(name) for name in names}
-    try:
-        yield
-    finally:
-        for name, value in before.items():
-            os.environ.pop(name, None) if value is None else os.environ.update({name: value})
 
 
 @contextlib.contextmanager

@@ -16,9 +16,10 @@ from rayraft.ray.client.connection import (
     record_direct_connection,
 )
 from rayraft.ray.context import check_not_forked, check_reachable, was_connected
-from rayraft.ray.embedding import connect_lock, init_ray, preserve_env_vars
+from rayraft.ray.embedding import connect_lock, init_ray
 from rayraft.ray.machines.storage_checks import RAY_SESSION_NAME_PATTERN
 from rayraft.ray.private import driver_pid, is_ray_client, set_uv_run_hook
+from rayraft.util.env_vars import preserve_env_vars
 
 # Makes a call to a dead process fail immediately instead of after a second or two.
 FAIL_FAST_ENV = {"RAY_timeout_ms_task_wait_for_death_info": "0"}
