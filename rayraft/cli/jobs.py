@@ -1,7 +1,7 @@
 """Commands for failed jobs and failed parts of batch jobs: `jobs failed`, `jobs retry` and `jobs cancel`."""
 
 from collections.abc import Hashable
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any
 
 from rayraft.cli.common import (
     HELP_PANEL_COORDINATION,
@@ -109,18 +109,6 @@ def cancel(target: Target, place: JobSourceArgument, ids: Annotated[list[str], a
 def list_failed_jobs(handle: Handle, place: str, limit: int) -> Any:
     """Return `Coordinator.failed` without the jobs' values, which would be unpickled, if the coordinator can."""
     return wait(list_failures(handle, place, limit, values=False))
-
-
-def retry_or_drop(handle: Handle, place: str, action: Literal["retry", "drop"], id: str | None) -> str:
-    """Retry or drop a job for the web UI and describe the result. ``id`` is the ID's `repr`, or None to retry all."""
-    if id is None and action == "retry":
-        return f"{place}: {handle.retry(_check_job_source(place))} requeued"
-    known = {
-        repr(each[0]): each[0] for each in list_failed_jobs(handle, _check_job_source(place), NO_LIMIT).get(place, ())
-    }
-    if id not in known or not getattr(handle, action)(place, seal_ids(action, place, [known[id]])):
-        raise BadConfiguration(f"{place} no longer has a failed job with ID {id}")
-    return f"{place} {format_job_id(known[id])} {'requeued' if action == 'retry' else 'dropped'}"
 
 
 def _call_for_each_job_id(handle: Handle, place: str, ids: list[str], method: str) -> None:

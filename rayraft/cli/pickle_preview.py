@@ -38,10 +38,10 @@ def padded(part: Outline, count: int) -> list[Any]:
     return (part.items + [None] * count)[:count]
 
 
-def outline(data: bytes | Outline) -> Any:
+def outline(data: bytes | Outline, max_opcodes: int = MAX_OPCODES) -> Any:
     """Return the structure of a pickle, which may be truncated. Anything unreadable becomes an ellipsis."""
     try:
-        return _Parser().parse(data.items[0] if isinstance(data, Outline) else data)
+        return _Parser().parse(data.items[0] if isinstance(data, Outline) else data, max_opcodes)
     except Exception:
         return Outline("name", ELLIPSIS)
 
@@ -65,9 +65,9 @@ class _Parser:
         self._levels: list[list[Any]] = [[]]  # the stack, split at each mark
         self._memo: dict[int, Any] = {}
 
-    def parse(self, data: bytes) -> Any:
+    def parse(self, data: bytes, max_opcodes: int) -> Any:
         stream, end = io.BytesIO(data), 0
-        budget = len(data) if _BY_VALUE.encode() in data else MAX_OPCODES
+        budget = len(data) if _BY_VALUE.encode() in data else max_opcodes
         try:
             for _, (opcode, argument, _) in zip(range(budget), pickletools.genops(stream), strict=False):
                 if opcode.name == "STOP":

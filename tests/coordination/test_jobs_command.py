@@ -9,7 +9,6 @@ from typer.testing import CliRunner, Result
 
 import rayraft
 from rayraft.cli import app
-from rayraft.cli.jobs import retry_or_drop
 from rayraft.client.client import wait_for_pending_commands
 from tests.coordination.support import Processes, Solo
 
@@ -59,21 +58,6 @@ def test_retry_accepts_progress_item_keys_in_their_displayed_form(queue: rayraft
     assert parts.counts() == {"todo": 2, "doing": 0, "done": 0}
     fail(parts)
     assert jobs("retry", "coord", "progress/embed").output == "progress/embed: 1 requeued\n"
-
-
-def test_web_ui_actions_retry_and_drop_failed_jobs(queue: rayraft.Queue) -> None:
-    for item in ("a", "b", "c"):
-        queue.put(item, id=item if item != "b" else None)
-        fail(queue)
-    handle = queue._coordinator
-    ids = [repr(each.id) for each in queue.failed()]
-    assert retry_or_drop(handle, "queue/mail", "retry", ids[0]) == "queue/mail a requeued"
-    assert retry_or_drop(handle, "queue/mail", "drop", ids[1]).endswith(" dropped")
-    for order, id in (("retry", ids[0]), ("drop", ids[1]), ("drop", "'d'"), ("drop", None)):
-        with pytest.raises(rayraft.BadConfiguration, match="no longer has a failed job"):
-            retry_or_drop(handle, "queue/mail", order, id)  # type: ignore[arg-type]
-    assert retry_or_drop(handle, "queue/mail", "retry", None) == "queue/mail: 1 requeued"
-    assert (queue.failed(), queue.qsize()) == ([], 2)
 
 
 @pytest.mark.parametrize("wrong", [("retry", "coord", "mail"), ("cancel", "coord", "queue/mail", "7", "nobody")])

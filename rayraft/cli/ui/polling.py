@@ -13,10 +13,10 @@ from typing import Any, Final
 
 from rayraft.cli.durable_actors import LISTING_TIMEOUT_SECONDS, actor_rows, is_available_store
 from rayraft.cli.flows import describe_omitted_runs, recent_runs
-from rayraft.cli.jobs import format_job_id, list_failed_jobs, retry_or_drop
 from rayraft.cli.run_report import RunReport, RunRow
+from rayraft.cli.ui.jobs import failed_job_fields, read_payload, retry_or_drop, retry_run
 from rayraft.cli.ui.machines import machine_fields
-from rayraft.cli.ui.server import CancelAction, JobAction, RunsQuery, StepsQuery
+from rayraft.cli.ui.server import CancelAction, JobAction, JobQuery, RetryAction, RunsQuery, StepsQuery
 from rayraft.cli.ui.shards import MAX_ITEMS_PER_LIST, with_sharded_objects
 from rayraft.client.handle import Handle, group_of, provider_of
 from rayraft.client.reads import MONITORING_READS
@@ -47,7 +47,6 @@ ACTORS_POLL_INTERVAL_SECONDS = 5.0  # interval between listings of durable actor
 ACTION_TIMEOUT_SECONDS = 10.0  # timeout for an action
 STOP_TIMEOUT_SECONDS = 5.0
 MAX_CHART_POINTS = 300
-MAX_FAILED_JOBS = 20  # per queue
 POLLER_THREAD_NAME = "rayraft-ui"  # the name of every thread that calls Ray
 NO_TRAFFIC = NodeTraffic(0.0, 0.0, math.nan, math.nan)
 STEPS_PER_PAGE: Final = 50
@@ -130,23 +129,17 @@ class ClusterPoller:
         entries = [entry | self._actor_fields.get(entry["name"], {}) for entry in entries]
         return {"time": time.time(), "error": self._error, "groups": entries}
 
-    def apply_action(self, action: JobAction | CancelAction) -> str:
-        """Retry or drop a failed job, or cancel a run, and describe the result. The thread must exit afterward."""
+    def apply_action(self, action: JobAction | CancelAction | RetryAction) -> str:
+        """Call `perform` on the action's group. The thread must exit afterward."""
         threading.current_thread().name = POLLER_THREAD_NAME
-        group = self._group_for_request(action.group)
-        handle = connect(action.group, timeout=ACTION_TIMEOUT_SECONDS)
-        if isinstance(action, CancelAction):
-            done = cancel_run(handle, action)
-        else:
-            done = retry_or_drop(handle, action.place, action.order, action.id)
-        group.coordinator_state = _fetch_coordinator_state(handle)
-        return done
+        self._group_for_request(action.group)
+        return perform(connect(action.group, timeout=ACTION_TIMEOUT_SECONDS), action)
 
-    def answer_query(self, query: RunsQuery | StepsQuery) -> dict[str, Any]:
+    def answer_query(self, query: JobQuery | RunsQuery | StepsQuery) -> dict[str, Any]:
         handle = self._group_for_request(query.group).coordinator
         if handle is None:
-            raise BadConfiguration(f"{query.group!r} has no workflow runs, or is unavailable")
-        return find_runs(handle, query) if isinstance(query, RunsQuery) else run_steps(handle, query)
+            raise BadConfiguration(f"{query.group!r} is not a coordinator, or is unavailable")
+        return look_up(handle, query)
 
     def _group_for_request(self, name: str) -> GroupPoller:
         if (group := self._groups.get(resolve_group(self._groups, name))) is None:
@@ -197,11 +190,15 @@ class GroupPoller:
         return self.exists and node in self._nodes
 
     def _poll_node(self, cluster: Cluster, node: int) -> None:
+        asked_at = time.monotonic()
         try:
             answer = call_all({node: cluster.actor(node)}, "report", 10.0)[node]
         except Exception as error:  # this process lost its Ray connection or is exiting
             answer = error
-        self._reports[node] = time.monotonic(), answer
+        if type(answer) is TimeoutError:  # the silence still counts from the last response
+            self._reports.setdefault(node, (asked_at, answer))
+        else:
+            self._reports[node] = time.monotonic(), answer
 
     def status(self) -> GroupStatus:
         """Return the status from the latest reports. A node with a stale report counts as unreachable."""
@@ -274,26 +271,13 @@ def _fetch_durable_actors(store: str) -> dict[str, Any]:
 
 def _fetch_coordinator_state(handle: Handle) -> dict[str, Any]:
     """Return a coordinator's locks, queues and other primitives, workflow runs and failed jobs, with a timestamp."""
-    failed = list_failed_jobs(handle, "", MAX_FAILED_JOBS)
     runs = recent_runs(handle, "", MAX_ITEMS_PER_LIST)
     return {
         "places": dict(list(read_overview(handle).items())[:MAX_ITEMS_PER_LIST]),
         "places_at": time.time(),
         "runs": [run_row(run, facts) for run, facts in reversed(runs.items())],
         "runs_omitted": describe_omitted_runs(Flows(handle).counts(), runs) if len(runs) == MAX_ITEMS_PER_LIST else "",
-        "failed": [
-            {
-                "place": path,
-                "id": repr(id),
-                "shown": format_job_id(id),
-                "failures": failures,
-                "error": error,
-                "worker": worker,
-                "backoff": backoff,
-            }
-            for path, all_of in failed.items()
-            for id, _, failures, error, worker, _, backoff in all_of
-        ][:MAX_ITEMS_PER_LIST],
+        **failed_job_fields(handle),
     }
 
 
@@ -304,6 +288,19 @@ def _latency_breakdown_rows(steps: LeaderSteps) -> list[dict[str, Any]]:
         meanwhile = [[SPAN_LABELS[name], getattr(steps.follower, name)] for name in FOLLOWER_SPANS]
         lanes.append({"who": "follower (in parallel)", "steps": meanwhile})
     return lanes
+
+
+def perform(handle: Handle, action: JobAction | CancelAction | RetryAction) -> str:
+    """Retry or drop a failed job, or retry or cancel a run, and describe the result."""
+    if isinstance(action, JobAction):
+        return retry_or_drop(handle, action)
+    return cancel_run(handle, action) if isinstance(action, CancelAction) else retry_run(handle, _run_name(action.id))
+
+
+def look_up(handle: Handle, query: JobQuery | RunsQuery | StepsQuery) -> dict[str, Any]:
+    if isinstance(query, JobQuery):
+        return read_payload(handle, query)
+    return find_runs(handle, query) if isinstance(query, RunsQuery) else run_steps(handle, query)
 
 
 def run_row(name: str, status: dict[str, Any]) -> dict[str, Any]:

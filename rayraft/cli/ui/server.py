@@ -32,7 +32,7 @@ class JobAction(msgspec.Struct, frozen=True):
     group: str
     place: str
     order: Literal["retry", "drop"]
-    id: str | None = None
+    id: str | None = None  # from the job's row, or None to retry all
 
 
 class CancelAction(msgspec.Struct, frozen=True):
@@ -41,6 +41,21 @@ class CancelAction(msgspec.Struct, frozen=True):
     group: str
     id: str
     terminate: bool = False
+
+
+class RetryAction(msgspec.Struct, frozen=True):
+    """A request to retry a failed workflow run. ``id`` is as in `CancelAction`."""
+
+    group: str
+    id: str
+
+
+class JobQuery(msgspec.Struct, frozen=True):
+    """A request for the payload of a failed job."""
+
+    group: str
+    place: str
+    id: str
 
 
 class RunsQuery(msgspec.Struct, frozen=True):
@@ -59,8 +74,8 @@ class StepsQuery(msgspec.Struct, frozen=True):
     start: Annotated[int, msgspec.Meta(ge=0, le=1 << 40)] | None = None
 
 
-ACTIONS: Final = {"/change": JobAction, "/cancel": CancelAction}
-QUERIES: Final = {"/runs": RunsQuery, "/steps": StepsQuery}
+ACTIONS: Final = {"/change": JobAction, "/cancel": CancelAction, "/retry": RetryAction}
+QUERIES: Final = {"/job": JobQuery, "/runs": RunsQuery, "/steps": StepsQuery}
 
 
 class Server(ThreadingHTTPServer):

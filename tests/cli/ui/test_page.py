@@ -64,7 +64,9 @@ def test_failed_job_is_html_escaped_and_has_retry_and_drop_buttons(body: Callabl
         ">Retry all in queue/mail</button>",
     ):
         assert text in page
-    assert "<button" not in body(group(failed=[job]), buttons=False).partition("<main")[2]
+    page = body(group(failed=[job]), buttons=False)
+    assert re.findall(r">([^<]*)</button>", page.partition("<main")[2]) == ["View"]
+    assert ">read-only<" in page
 
 
 @pytest.mark.parametrize("answers", [1, 1000])
@@ -73,6 +75,7 @@ def test_page_marks_its_data_as_stale_when_the_server_stops_responding(answers: 
     assert "Node 1 is the leader." in page
     assert ("this data is stale" in page) == (answers == 1)
     assert ('class="stale"' in page) == (answers == 1)
+    assert (">healthy<" in page) == (answers != 1)
 
 
 def test_group_tab_shows_healthy_only_if_all_nodes_are_healthy(body: Callable[..., str]) -> None:
@@ -115,7 +118,7 @@ def test_numbers_are_formatted_with_units_and_without_scientific_notation(body: 
     nodes = [group()["nodes"][0] | {"memory": 1023 << 20}]
     event = {"time": 90.0, "nodes": [1], "what": "node 1 leads, in term 1", "of_group": True}
     page = body(group(points=busy, nodes=nodes, events=[event]))
-    for figure in ("peak 1,235/s in", "1,000 ms", "83.3 min", "1,023 MiB", "Dashed lines are events"):
+    for figure in ("peak 1,235/s in", "≈ 1,000 ms", "83.3 min", "1,023 MiB", "Dashed lines are events"):
         assert figure in page
     assert "e+" not in page.partition("<main")[2]
 
@@ -141,7 +144,7 @@ def test_workflow_runs_are_shown_with_their_state_and_current_step(body: Callabl
         "at": "fetch('a')",
         "who": "m/17/x",
     }
-    page = body(group(runs=[run, {**run, "state": "resting", "until": 5000.0}]))
+    page = body(group(runs=[run | {"id": "a"}, {**run, "id": "b", "state": "resting", "until": 5000.0}]))
     for text in ("&lt;i&gt;", "working", "60.0 s", "fetch('a')", "m/17/x", "until 01/01/1970"):
         assert text in page
 
