@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, fields
 from importlib.util import find_spec
+from itertools import combinations
 from pathlib import Path
 from typing import Any, Final
 
@@ -34,6 +35,7 @@ class Outputs:
 
     json: Path | None = None
     csv: Path | None = None
+    markdown: Path | None = None
     html: Path | None = None  # a directory
     hdr: Path | None = None  # a directory
 
@@ -53,13 +55,13 @@ class Outputs:
             raise BadConfiguration("--html needs matplotlib for its plots: pip install 'rayraft[plot]', or use --json")
         if self.hdr is not None:
             require_hdrhistogram()
-        if self.json and self.csv and os.path.realpath(self.json) == os.path.realpath(self.csv):
-            raise BadConfiguration(f"--json and --csv both name {self.json}: give each its own file")
-        for directory in filter(
-            None, (self.json and self.json.parent, self.csv and self.csv.parent, self.html, self.hdr)
-        ):
-            prepare_output_directory(directory)
-        for file in filter(None, (self.json, self.csv)):
+        files = {name: path for name, path in self.paths.items() if name not in ("html", "hdr")}
+        for first, second in combinations(files, 2):
+            if os.path.realpath(files[first]) == os.path.realpath(files[second]):
+                raise BadConfiguration(f"--{first} and --{second} both name {files[first]}: give each its own file")
+        for name, path in self.paths.items():
+            prepare_output_directory(path.parent if name in files else path)
+        for file in files.values():
             _check_file(file)
 
     def refuse_if_lost_with_job(self) -> None:
@@ -97,6 +99,7 @@ class Outputs:
         savers: dict[str, tuple[str, Callable[[Path], Path | None]]] = {
             "json": ("Metrics", report.save),
             "csv": ("CSV", report.save_csv),
+            "markdown": ("Table", report.save_markdown),
             "hdr": ("Histograms", report.save_histograms),
             "html": ("Report", lambda directory: write_report(report, directory)),
         }

@@ -43,8 +43,9 @@ def run_sections(
     stage: ProgressDisplay | None = None,
     *,
     save_draft: Callable[[Report], None] = lambda draft: None,
+    verbose: bool = False,
 ) -> Report:
-    """Run the sections and print their tables. Raises BadConfiguration for an unknown section.
+    """Run the sections and print the report. Raises BadConfiguration for an unknown section.
 
     Each repeat runs all sections, so a temporary slowdown does not skew a single section. Results are added to
     ``report`` as each section finishes, so the caller keeps them if a later section fails. ``save_draft`` gets a
@@ -57,7 +58,15 @@ def run_sections(
     with reserve_machines(_max_nodes(plan, chosen), stage.print_line):
         host = report.surroundings
         host["was_idle"] = wait_until_idle(host["load_average"] / host["cores"])
-        return _run_and_print_sections(plan, expand_sizes(plan, chosen), console, repeats, report, stage, save_draft)
+        for warning in report.warnings():  # now, so that the user can stop a run that would be wasted
+            stage.print_line(f"[yellow]{escape(warning)}[/]")
+        try:
+            _run_repeats(plan, expand_sizes(plan, chosen), repeats, report, stage, save_draft)
+        finally:
+            if report.repeats:
+                with contextlib.suppress(OSError):  # the terminal may have hung up
+                    report.print(console, verbose=verbose)
+    return report
 
 
 def expand_sizes(plan: Plan, chosen: Mapping[str, SectionFunction]) -> dict[str, SectionFunction]:
@@ -106,21 +115,18 @@ def _max_nodes(plan: Plan, names: Collection[str]) -> int:
     return max(*plan.sizes_to_measure, *(plan.group_sizes if "group-size" in names else [0]))
 
 
-def _run_and_print_sections(
+def _run_repeats(
     plan: Plan,
     chosen: Mapping[str, SectionFunction],
-    console: Console,
     repeats: int,
     report: Report,
     stage: ProgressDisplay,
     save_draft: Callable[[Report], None],
-) -> Report:
+) -> None:
     report.surroundings["machines"] = describe_machines()
     report.surroundings["machines_by_name"] = name_machines()
     if round_trips := measured_round_trips():
         report.surroundings["round_trip_ms"] = round_trips
-    console.print(report.heading_table())
-    _print_warnings(console, report.warnings())
     ticks = cpu_ticks()
     try:
         for repeat, name in _iterate_repeats_and_sections([*chosen], repeats, stage):
@@ -131,26 +137,15 @@ def _run_and_print_sections(
             except BaseException as error:
                 reason = f"{type(error).__name__}: {error}".removesuffix(": ")
                 report.ended_early = f"in section {name}: {reason}"
-                with contextlib.suppress(OSError):  # the terminal may have hung up
-                    if stage.finished_so_far is not None:
-                        _add_and_print(report, repeat, name, stage.finished_so_far, console)
-                    stage.print_line(f"The run ended early in section {name}.")
-                    report.print_answer(console)
+                if stage.finished_so_far is not None:
+                    _add(report, repeat, name, stage.finished_so_far)
                 raise
             stage.keep(results)
-            _add_and_print(report, repeat, name, results, console)
+            _add(report, repeat, name, results)
     finally:
         plan.shut_down_shared_group()
     _, steal = cpu_ticks().fractions_since(ticks)
     report.surroundings["steal"] = round(steal, 3)
-    for line in report.describe_groups(lambda group: group.platform):
-        console.print(f"[dim]nodes run: {escape(line)}[/]", highlight=False)
-    if warning := report.steal_warning:
-        console.print(f"[yellow]{warning}[/]")
-    if repeats > 1:
-        console.print(report.medians(console.width))
-    report.print_answer(console)
-    return report
 
 
 def _save_with(save_draft: Callable[[Report], None], report: Report, repeat: int, name: str, results: Results) -> None:
@@ -160,22 +155,11 @@ def _save_with(save_draft: Callable[[Report], None], report: Report, repeat: int
     save_draft(draft)
 
 
-def _add_and_print(report: Report, repeat: int, name: str, results: Results, console: Console) -> None:
+def _add(report: Report, repeat: int, name: str, results: Results) -> None:
     measures_etcd = not results.is_user_method and split_size(name)[0] in ETCD_SECTIONS
     if measures_etcd and "etcd" in report.surroundings:
         results = replace(results, notes=(*results.notes, f"etcd is version {report.surroundings['etcd']}"))
     report.add(repeat, name, results)
-    console.print(results.table())
-    for line in dict.fromkeys(map(str, results.groups)):
-        console.print(f"[dim]group: {escape(line)}[/]", highlight=False)
-    for line in dict.fromkeys(map(str, results.paths)):
-        console.print(f"[dim]path: {escape(line)}[/]", highlight=False)
-    _print_warnings(console, results.warnings)
-
-
-def _print_warnings(console: Console, warnings: Iterable[str]) -> None:
-    for warning in warnings:
-        console.print(f"[yellow]{escape(warning)}[/]", highlight=False)
 
 
 def _iterate_repeats_and_sections(names: list[str], repeats: int, stage: ProgressDisplay) -> Iterator[tuple[int, str]]:

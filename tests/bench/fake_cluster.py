@@ -25,6 +25,7 @@ from rayraft.bench.report.metrics import Latency
 from rayraft.bench.sections.size_summary import SizeSummary
 
 SAMPLES = 1_000_000  # enough for every percentile, and for every preload
+READ_LATENCY = Latency.from_samples([0.001] * 100)
 HOSTS = ("m2", "m3", "m4", os.uname().nodename)
 
 
@@ -65,7 +66,7 @@ class FakeCluster:
             "run_load": self._run_load,
             "start_callers": lambda *_: nullcontext(callers),
             "measure_one_caller": lambda plan, *_: SizeSummary(
-                plan.nodes, 1, 0.002, 0.004, SAMPLES, "m2", "m2", False, 0.001, 0.0005
+                plan.nodes, 1, 0.002, 0.004, SAMPLES, "m2", "m2", False, 0.001, 0.0005, read=READ_LATENCY
             ),
             "add_peak": lambda *given: (replace(given[-1], peak=5e4, is_lower_bound=False, limit="unknown"), True),
             "Caller": lambda *_: reader,

@@ -2,6 +2,7 @@
 
 import csv
 import io
+from collections import Counter
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -12,18 +13,19 @@ from rich.console import Console
 
 import rayraft
 from rayraft.bench import suite
+from rayraft.bench.outputs import Outputs
 from rayraft.bench.plan import Plan
-from rayraft.bench.report.overview import trends
-from rayraft.bench.report.paths import CallPath
+from rayraft.bench.report.answer import TITLE
 from rayraft.bench.report.report import Report
 from rayraft.bench.report.results import Results
 from rayraft.bench.sections import size_summary
 from rayraft.bench.sections.curve import _expected_seconds_per_size
+from rayraft.errors import BadConfiguration
 from rayraft.ray.machines.placement import Machine, Place
 from rayraft.testing import Sandbox
-from tests.bench.support import everything, latency, plain, quiet_stage
+from tests.bench.support import everything, latency, plain, quiet_stage, throughput
 from tests.bench.test_benchmark import Bank
-from tests.bench.test_overview import curve, page_of, report_of, size
+from tests.bench.test_overview import report_of
 from tests.bench.test_sizes import run_curve
 
 
@@ -32,82 +34,87 @@ def idle_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(suite, "wait_until_idle", lambda _: True)
 
 
-def test_terminal_ends_with_latency_throughput_and_lost_writes() -> None:
+def cells(report: Report) -> list[tuple[Any, ...]]:
+    return [(row.name.strip(), *row.cells.values()) for row in report.answer().rows]
+
+
+def printed_run(*names: str, verbose: bool = False) -> str:
     examples = everything(1.0)
-    sections = {name: Mock(return_value=examples[name]) for name in ("sequential", "processes", "failover")}
+    sections = {name: Mock(return_value=examples[name]) for name in names}
     printed = io.StringIO()
-    report = suite.run_sections(Plan(), sections, Console(file=printed, width=200))
-    for shown in printed.getvalue(), repr(report), page_of(report_of(*report.repeats)).partition("<h2")[0]:
-        summary = " ".join(shown.rpartition("Summary\n")[2].split())
-        assert "Median latency is" in summary
-        assert "processes: 10,000/s pipelined from 1 process; 40,000/s pipelined from 4 processes." in summary
-        assert "Median downtime" in summary
-        assert "No acknowledged write was lost in processes, failover" in summary
+    suite.run_sections(Plan(), sections, Console(file=printed, width=200), stage=quiet_stage(), verbose=verbose)
+    return printed.getvalue()
 
 
-def test_every_section_that_measures_a_load_has_a_figure_in_the_answer() -> None:
-    silent = {name for name, results in everything(1.0).items() if len(report_of({name: results}).answer()) == 1}
-    assert silent == {"reshard", "idle", "write-amplification", "imports"}
-
-
-def test_answer_tells_checked_sections_from_broken_and_unchecked_ones() -> None:
-    def repeat(**intact: bool | None) -> dict[str, Results]:
-        return {name: Results(name, [], intact=value) for name, value in intact.items()}
-
-    report = report_of(repeat(a=False, b=True, c=None), repeat(a=True, b=True, c=None))
-    assert report.broken == ["a"]
-    assert report.answer() == [
-        "Acknowledged writes were LOST, or reads were stale, in a.",
-        "No acknowledged write was lost in b: the data was read back and checked.",
-        "Lost writes were not checked in c.",
+def test_table_has_a_column_for_each_size_and_invents_no_figure() -> None:
+    sequential = replace(everything(1.0)["sequential"], intact=True)
+    pipelined = throughput(60_000).results()
+    report = report_of({"pipelined@3": pipelined, "sequential@1": sequential, "sequential@3": sequential})
+    assert report.answer().columns == ["1 node", "3 nodes"]
+    assert cells(report) == [
+        ("Commit latency, median", "2.38 ms", "2.38 ms"),
+        ("Commit latency, p99", "3.55 ms", "3.55 ms"),
+        ("Read latency, median", "1.98 ms", "1.98 ms"),
+        ("Read latency, p99", "2.96 ms", "2.96 ms"),
+        ("Throughput, 8 puts in flight", "not measured", "60,000/s"),
+        ("latency at that throughput, median", "not measured", "19.8 ms"),
+        ("latency at that throughput, p99", "not measured", "29.6 ms"),
+        ("Lost writes", "0", "0"),
     ]
 
 
-def test_method_named_like_a_section_is_not_described_as_that_section() -> None:
-    method = replace(plain("rate", 1.0), details={"handle": {}, "callers": 2})
-    assert report_of({"pipelined": method}).answer() == ["Lost writes were not checked in pipelined."]
-
-
-def repeats(count: int, **changes: Any) -> list[dict[str, Results]]:
-    """Latency doubles from one node to three, and then stays within the noise."""
-    return [
-        curve(size(1, 0.02, 9000 + at, **changes), size(3, 0.04 + at * 1e-5, 6000), size(5, 0.04 + at * 2e-5, 3000))
-        for at in range(count)
+def test_main_figures_that_no_section_measured_are_named() -> None:
+    assert cells(report_of({"failover": everything(1.0)["failover"]})) == [
+        ("Commit latency", "not measured"),
+        ("Read latency", "not measured"),
+        ("Throughput", "not measured"),
+        ("Downtime after the leader is killed, median", "100 ms"),
+        ("Lost writes", "0"),
     ]
 
 
-def test_trend_needs_a_significant_change() -> None:
-    assert [*trends(repeats(4), {})] == [
-        "From 1 to 3 nodes, latency (p50) rises by 100%, and peak throughput falls by 33%.",
-        "From 3 to 5 nodes, latency (p50) shows no significant change, and peak throughput falls by 50%.",
-        "With 5 nodes, the quorum round trip equals 50% and a sync equals 2% of a put's median latency.",
-    ]
-    assert not [*trends([curve(size(1, 0.02, 9000))], {})]
+@pytest.mark.parametrize("verbose", [False, True])
+def test_terminal_begins_with_the_table_and_has_baselines_only_if_verbose(verbose: bool) -> None:
+    printed = printed_run("sequential", "pipelined", "processes", verbose=verbose)
+    assert printed.startswith(TITLE)
+    assert "Throughput, puts from 4 client processes" in printed
+    assert ("baseline" in printed) is verbose
 
 
-def test_lower_bounds_and_missing_samples_give_no_trend() -> None:
-    assert "peak throughput cannot be compared" in next(trends(repeats(4, is_lower_bound=True), {}))
-    unsampled = [curve(size(1, None, 9000), size(3, None, 6000))] * 4
-    assert "latency (p50) was measured too few times" in next(trends(unsampled, {}))
+def test_section_outside_the_table_prints_its_own() -> None:
+    printed = printed_run("pipelined", "ycsb")
+    assert printed.index("Lost writes in ycsb: 0.") < printed.index("YCSB")
 
 
 @pytest.mark.parametrize(
-    ("count", "surroundings", "changes", "reason"),
-    [
-        (3, {}, (), "--repeats 4"),
-        (4, {"was_idle": False}, (), "busy"),
-        (4, {"steal": 0.3}, (), "busy"),
-        (4, {}, ("node 2 was lost",), "disturbed"),
-    ],
+    ("checks", "shown"),
+    [((True, True), "0"), ((False, True), "CHECK FAILED"), ((None, True), "partly checked"), ((None,), "not checked")],
 )
-def test_noisy_run_says_why_it_has_no_trend(
-    count: int, surroundings: dict[str, Any], changes: tuple[str, ...], reason: str
-) -> None:
-    measured = repeats(count)
-    measured[0]["curve"] = replace(measured[0]["curve"], paths=[CallPath(3, (), (), changes=changes)])
-    shown = " ".join(trends(measured, surroundings))
-    assert reason in shown
-    assert "From" not in shown
+def test_lost_writes_are_zero_only_if_every_repeat_checked(checks: tuple[bool | None, ...], shown: str) -> None:
+    results = throughput(1.0).results()
+    repeats = [{"batched": replace(results, intact=one), "other": Results("", [], intact=one)} for one in checks]
+    assert cells(report_of(*repeats))[-1] == ("Lost writes", shown)
+    assert report_of(*repeats).answer().notes == [f"Lost writes in other: {shown}."]
+
+
+def test_method_named_like_a_section_is_not_described_as_that_section() -> None:
+    method = replace(plain("fixed.rate", 1.0), details={"handle": {}, "callers": 2})
+    rows = cells(report_of({"pipelined": method}))
+    assert (rows[0][0], rows[-1]) == ("pipelined: throughput at the given rate", ("Lost writes", "not checked"))
+
+
+def test_markdown_has_the_table_its_conditions_and_the_warnings_as_plain_text(tmp_path: Path) -> None:
+    results = replace(throughput(60_000).results(), warnings=["<b>|*"])
+    outputs = Outputs(markdown=tmp_path / "new" / "table.md")
+    outputs.check()
+    outputs.write(report_of({"batched": results}))
+    table, conditions, warning = (tmp_path / "new" / "table.md").read_text().split("\n\n")
+    assert table.startswith("|  | 3 nodes |\n| --- | ---: |\n")
+    assert "| Throughput, batches of 100 puts | 60,000/s |" in table
+    assert conditions == "client with 2 cores; rayraft 1; one repeat."
+    assert warning == "batched: \\<b\\>\\|\\*\n"
+    with pytest.raises(BadConfiguration, match="--json and --markdown both name"):
+        replace(outputs, json=outputs.markdown).check()
 
 
 def test_exports_mark_a_lower_bound(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -127,8 +134,15 @@ def test_comparison_of_sizes_claims_a_check_only_once_it_is_made(monkeypatch: py
     run_curve(monkeypatch, Console(quiet=True), finished)
     with pytest.raises(KeyboardInterrupt):
         run_curve(monkeypatch, Console(quiet=True), interrupted, stop_at=3)
-    assert finished.answer()[-1].startswith("No acknowledged write was lost in curve")
-    assert interrupted.answer()[-1] == "Lost writes were not checked in curve."
+    assert cells(finished)[-1] == ("Lost writes", "0", "0", "0")
+    assert cells(interrupted)[-1] == ("Lost writes", "not checked", "not checked")
+
+
+def test_comparison_of_sizes_fills_the_whole_table(monkeypatch: pytest.MonkeyPatch) -> None:
+    report = Report.of(Plan())
+    run_curve(monkeypatch, Console(quiet=True), report, rate=200)
+    shown = [row[1] for row in cells(report)]
+    assert shown == ["2.00 ms", "4.00 ms", "1.00 ms", "1.00 ms", "≥ 199/s", "19.8 ms", "29.6 ms", "0"]
 
 
 @pytest.mark.parametrize("client", ["m1", "m2"])
@@ -137,7 +151,7 @@ def test_machines_that_share_an_address_are_told_apart_by_name(client: str, monk
     monkeypatch.setattr(size_summary, "usable_machines", lambda: machines)
     monkeypatch.setattr(size_summary, "client_machine", lambda: client)
     monkeypatch.setattr(size_summary, "machine_count", lambda _: 2)
-    monkeypatch.setattr(size_summary, "_put_sequentially", lambda *_: (latency(0.01), {}))
+    monkeypatch.setattr(size_summary, "_call_sequentially", lambda *_: (latency(0.01), Counter()))
     handle = Mock()
     handle.cluster.leader_report.return_value = Mock(home=machines[1].place), None
     target = size_summary.GroupUnderTest(handle, Mock(), 1, 0, quiet_stage())
@@ -155,7 +169,6 @@ def test_own_class_gets_an_answer_and_its_call_in_place_of_a_command_line() -> N
         bank: Any = sandbox.start(Bank)
         report = rayraft.benchmark(bank.deposit, arguments=("private", 1), seconds=0.2)
     assert report.surroundings["command"] == "rayraft.benchmark(handle.deposit, seconds=0.2, arguments=...)"
-    figures, check = report.answer()
-    assert figures.startswith("deposit: ")
-    assert "with 64 callers" in figures
-    assert check == "Lost writes were not checked in deposit."
+    rows = dict(cells(report))
+    assert rows["deposit: throughput, 64 callers"].endswith("/s")
+    assert rows["Lost writes"] == "not checked"

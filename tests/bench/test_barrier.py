@@ -104,10 +104,10 @@ def test_interleaved_calls_are_measured_exactly_as_often_as_requested(count: int
     assert [one.count for one in measure_interleaved([Mock(), Mock()], count, 20)] == [count, count]
 
 
-def test_timed_interleaved_calls_complete_at_least_one_block() -> None:
+def test_timed_interleaved_calls_are_enough_for_a_p99() -> None:
     call = Mock()
-    assert measure_interleaved([call], 100, 20, seconds=0)[0].count == 5
-    assert call.call_count == WARM_UP_CALLS + 1 + 5
+    assert measure_interleaved([call], 40, 2, seconds=0)[0].count == 100
+    assert call.call_count == WARM_UP_CALLS + 5 * (1 + 20)
 
 
 @pytest.mark.parametrize("is_emulated", [False, True])

@@ -15,7 +15,6 @@ from rayraft.bench.peers import systems
 from rayraft.bench.peers.processes import NotInstalled
 from rayraft.bench.peers.stores import PeerStore, start_plain_actor, start_valkey
 from rayraft.bench.plan import Plan
-from rayraft.bench.report.answer import highlights
 from rayraft.bench.report.html_report import comparison_results
 from rayraft.bench.report.report import Report
 from rayraft.errors import Overloaded
@@ -51,7 +50,6 @@ def test_report_tells_separate_processes_from_a_shared_handle() -> None:
     figures = Report({}, {}, [{"peers": results}]).figures()
     assert {f"peers.{name}.etcd.rayraft_ratio" for name in ("processes", "callers", "threads")} <= figures.keys()
     assert "put throughput, separate processes" in [row.name for row in comparison_results(figures).rows]
-    assert "separate processes" in highlights(figures, {})[0]
 
 
 def test_failed_put_counts_as_an_error_and_has_no_latency() -> None:

@@ -33,7 +33,7 @@ THREE_NODES = GroupDescription(1, 3, 0, 0, [["1"], ["2"], ["3"]], 3)
 
 
 def report_of(*groups: GroupDescription, **surroundings: Any) -> Report:
-    section = replace(plain("put", 1.0), groups=groups)
+    section = replace(plain("put", 1.0), groups=groups, details={"width": 1})
     return NotebookReport({**SURROUNDINGS, **surroundings}, plan_settings_as_json(Plan()), [{"pipelined": section}])
 
 
@@ -48,7 +48,8 @@ def test_every_output_describes_the_group_and_not_the_options() -> None:
         return Results("deposit", [])
 
     printed = io.StringIO()
-    report = run_sections(Plan(), {"deposit": section}, Console(file=printed, width=200), 2, NotebookReport.of(Plan()))
+    console = Console(file=printed, width=200)
+    report = run_sections(Plan(), {"deposit": section}, console, 2, NotebookReport.of(Plan()), verbose=True)
     for shown in (printed.getvalue(), *outputs(report)):
         assert ONE_NODE_TEXT in shown
         assert "ray 2.99" in shown

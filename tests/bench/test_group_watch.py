@@ -95,7 +95,7 @@ def test_lost_machine_is_in_every_output_of_the_affected_section_only(tmp_path: 
 
     printed = io.StringIO()
     sections = {"hit": section(reports(lost=3)), "calm": section(reports())}
-    report = run_sections(Plan(), sections, Console(file=printed, width=200))
+    report = run_sections(Plan(), sections, Console(file=printed, width=200), verbose=True)
     warning = "While the 3-node group was measured, node 3 on m3 was lost."
     for shown in (printed.getvalue(), repr(report), render_page(report, []).partition("<script")[0]):
         assert warning in " ".join(shown.split())

@@ -155,7 +155,7 @@ def bench(*words: str) -> str:
 
 def test_every_command_line_option_is_a_keyword() -> None:
     names = {option.name.removesuffix("_file") for option in all_commands().commands["bench"].params}
-    assert names - {"help_all"} == {*PLAN_OPTIONS, *RUN_OPTIONS} - {"arguments"}
+    assert names - {"help_all", "verbose"} == {*PLAN_OPTIONS, *RUN_OPTIONS} - {"arguments"}
 
 
 def test_command_line_and_python_build_the_same_plan(plans: list[Plan]) -> None:

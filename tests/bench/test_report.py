@@ -17,7 +17,6 @@ from rayraft.bench.load.ycsb import key_name
 from rayraft.bench.notebook import NotebookReport
 from rayraft.bench.peers.systems import LoadShape
 from rayraft.bench.plan import Plan
-from rayraft.bench.report.answer import highlights
 from rayraft.bench.report.html_report import comparison_results, render_page, write_report
 from rayraft.bench.report.metrics import Metric, Unit
 from rayraft.bench.report.plots import Plot, draw_breakdown
@@ -96,17 +95,16 @@ def test_medians_and_comparisons_show_the_names_of_the_metrics(report: Report) -
 
 def test_the_html_report_opens_with_the_answer_and_has_each_plot_in_its_section(report: Report) -> None:
     page = render_page(report, [Plot(name, f"plot of {name}", b"") for name in ("sequential", "curve")])
-    assert page.index("Median latency is") < page.index('<h2 id="sequential">') < page.index("<img")
+    assert page.index("Commit latency") < page.index('<h2 id="sequential">') < page.index("<img")
     assert page.count("<img") == 2
 
 
 def test_report_shows_the_median_of_the_repeats_instead_of_the_last_repeat(report: Report) -> None:
-    """The sentence on top, the table, and what can be copied have the median of the repeats, not the last one."""
+    """The table on top, the table, and what can be copied have the median of the repeats, not the last one."""
     report.repeats = [{"sequential": everything(speed)["sequential"]} for speed in (1.0, 1.3, 0.7)]
     median, last = (Metric("", one, Unit.SECONDS, False) for one in (latency(0.0012).p50, latency(0.0012 / 0.7).p50))
-    [sentence] = highlights(report.figures(), report.sections)
     fastest = Metric("", latency(0.0012 / 1.3).p50, Unit.SECONDS, False)
-    assert f"Median latency is {median} ({fastest} to {last}, n=300) for a put" in sentence
+    assert report.answer().rows[0].cells == {"3 nodes": str(median)}
     assert str(median) in text(report.results("sequential").table())
     tables, _, summary = repr(report).partition("Medians of 3 repeats")
     assert str(median) in tables
@@ -132,13 +130,8 @@ def test_median_of_repeats_still_shows_errors_that_occurred_in_only_one_repeat()
     assert "failed: CommandTimeout" in text(found.table())
 
 
-def test_report_summary_shows_headline_metrics_and_ratios_to_baselines(report: Report) -> None:
+def test_report_shows_ratios_to_baselines(report: Report) -> None:
     figures = report.figures()
-    found = highlights(figures, report.sections)
-    assert found[1] == (
-        "Put throughput is 60,000 (54,000 to 66,000) ops/s pipelined from one thread and 90,000 (81,000 to 99,000) "
-        "ops/s in batches."
-    )
     rows = {row.name: {name: str(cell) for name, cell in row.cells.items()} for row in comparison_results(figures).rows}
     assert rows["put throughput, batched on one handle"] == {
         "etcd": "3.00 x (3.00 x to 3.00 x)",
@@ -157,7 +150,7 @@ def test_notebook_report_shows_tables_and_plots_or_an_install_hint(
         monkeypatch.setitem(sys.modules, "matplotlib", None)
     report.repeats = [{name: repeat[name] for name in ("pipelined", "failover")} for repeat in report.repeats]
     shown = NotebookReport(report.surroundings, report.settings, report.repeats)._repr_html_()
-    assert shown.count("<table>") == 3, "two sections and the summary"
+    assert shown.count("<table>") == 4, "the answer, two sections and all metrics"
     assert shown.count("<img") == (3 if installed else 0)
     assert ("pip install" in shown) is not installed
 

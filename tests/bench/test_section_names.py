@@ -47,7 +47,7 @@ def test_section_is_saved_under_the_name_that_selects_it(
 ) -> None:
     console = Console(file=io.StringIO())
     monkeypatch.setitem(SECTIONS, name, lambda plan, stage: everything(1.0)[name])
-    monkeypatch.setattr("rayraft.cli.lab.bench.bench_session", lambda address: contextlib.nullcontext(console))
+    monkeypatch.setattr("rayraft.cli.lab.bench.bench_session", lambda *_: contextlib.nullcontext(console))
     json_file, csv_file = tmp_path / "run.json", tmp_path / "run.csv"
     result = CliRunner().invoke(app, ["bench", "--only", name, "--json", str(json_file), "--csv", str(csv_file)])
     assert result.exit_code == 0, result.output

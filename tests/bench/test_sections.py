@@ -156,7 +156,7 @@ def test_benchmark_runs_without_kernel_cpu_statistics(monkeypatch: pytest.Monkey
     monkeypatch.setattr("rayraft.lab.cpu.Path", lambda _: tmp_path / "hidden")
     run_sections(Plan(), {"failover": lambda plan, stage: FAILOVER}, Console(file=io.StringIO()), report=report)
     assert report.sections == {"failover": FAILOVER}
-    assert not report.steal_warning
+    assert not any("steal" in warning for warning in report.warnings())
 
 
 def test_plan_validation_names_the_section_that_has_too_few_records() -> None:

@@ -19,9 +19,9 @@ from rayraft.bench.load.limits import PeakRound, find_limit, needs_more_callers
 from rayraft.bench.load.usage import Counters, Usage
 from rayraft.bench.outputs import Outputs
 from rayraft.bench.plan import Plan
+from rayraft.bench.report.answer import TITLE
 from rayraft.bench.report.html_report import render_fragment
 from rayraft.bench.report.report import Report
-from rayraft.bench.report.sizes import TITLE
 from rayraft.bench.sections import curve
 from rayraft.bench.sections.peak import caller_places
 from rayraft.ray.machines.placement import Machine, Place
@@ -128,16 +128,14 @@ def run_curve(
 
 
 @pytest.mark.parametrize("is_terminal", [False, True])
-def test_each_row_appears_before_the_next_load_and_the_table_follows_the_details(
-    is_terminal: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_each_size_appears_before_the_next_load(is_terminal: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     printed = io.StringIO()
     monkeypatch.setenv("TERM", "xterm")
     run_curve(monkeypatch, Console(file=printed, force_terminal=is_terminal, width=120), Report.of(Plan()))
-    parts = ("rayraft bench", TITLE, "50,000/s", "offering to 1", "3 nodes on", "offering to 3", "open-loop puts")
+    parts = (TITLE, "50,000/s", "offering to 1", "3 nodes", "offering to 3")
     positions = [printed.getvalue().index(part) for part in parts]
     assert positions == sorted(positions)
-    assert TITLE in printed.getvalue().partition("open-loop puts")[2]
+    assert TITLE in printed.getvalue().rpartition("offering to 5")[2]
     assert " s left" in printed.getvalue()
 
 
@@ -179,4 +177,4 @@ def test_given_rate_is_a_lower_bound_and_no_heavier_load_is_sent(monkeypatch: py
     assert [(size["peak"], size["is_lower_bound"]) for size in report.results("curve").details["sizes"]] == [
         (199, True)
     ] * 3
-    assert printed.getvalue().count("Remove --rate") == 1
+    assert "limited by the given --rate" in printed.getvalue().rpartition(TITLE)[2]

@@ -103,7 +103,7 @@ def test_bench_help_lists_the_main_options_and_sections_and_help_all_the_rest() 
     sections = {*SECTIONS}
     assert options | sections <= listed("--help-all")
     short = listed("--help")
-    assert (len(short & options - {"--help-all"}), len(short & sections)) == (13, 11)
+    assert (len(short & options - {"--help-all"}), len(short & sections)) == (15, 11)
     assert "--help-all" in short
 
 
@@ -305,13 +305,15 @@ def test_bench_validates_outputs_and_options_before_measuring(
 def test_bench_saves_a_partial_report_if_the_run_fails(
     tmp_path: Path, no_ray: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def run(plan: Plan, names: list[str], console: object, repeats: int, report: Report, **_: object) -> None:
+    def run(
+        plan: Plan, names: list[str], console: object, repeats: int, report: Report, *_: object, **__: object
+    ) -> None:
         report.add(0, "failover", kills(0.1, 0.1))
         report.ended_early = "in section memory: NoQuorum: nobody leads"
         raise NoQuorum("nobody leads")
 
     monkeypatch.setattr("rayraft.cli.lab.bench.run_sections", run)
-    monkeypatch.setattr("rayraft.cli.lab.bench.bench_session", lambda address: contextlib.nullcontext(Console()))
+    monkeypatch.setattr("rayraft.cli.lab.bench.bench_session", lambda *_: contextlib.nullcontext(Console()))
     file = tmp_path / "new" / "bench.json"
     result = invoke("bench", "--only", "failover,memory", "--json", str(file))
     assert result.exit_code != 0

@@ -73,6 +73,7 @@ def check_curve(directory: Path) -> None:
     one, three = curve["sizes"]
     assert (one["nodes"], one["quorum_round_trip"], three["nodes"]) == (1, None, 3)
     assert min(three[key] for key in ("p50", "peak", "quorum_round_trip", "sync")) > 0
+    assert min(three[key]["p50"] for key in ("read", "at_peak")) > 0
     assert three["rounds"][0]["leader_cores"] > 0
     assert "etcd-server" in curve["left_out"]["etcd"]
 

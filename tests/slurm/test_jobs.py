@@ -106,7 +106,7 @@ def test_benchmark_leaves_its_report_and_spares_another_job_on_its_hosts(slurm: 
     command = SBATCH_ENDINGS["kv.sbatch (benchmark)"].strip() + " --only sequential --seconds 0.2 --records 1000"
     bench = slurm.submit(with_last_line(command), HOSTS, "--job-name=bench")
     assert bench.wait() == ("COMPLETED", 0)
-    assert re.search(r"acknowledged writes lost: 0 of [1-9]", bench.output)
+    assert re.search(r"Lost writes +0\b", bench.output)
     report = f"bench-{bench.id}/report.html"
     assert f"Report: {HOME / report}" in bench.output
     assert "may not outlive" not in bench.output

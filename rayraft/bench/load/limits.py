@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from rayraft.bench.load.usage import Usage
+from rayraft.bench.report.metrics import Latency
 from rayraft.util.text import counted
 
 SATURATED: Final = 0.85  # a resource that is busy for this share of the time is a limit
@@ -30,6 +31,7 @@ class PeakRound:
     followers: Sequence[Usage]
     callers: Sequence[Usage]
     syncing: float = 0.0  # the share of the time during which the leader's log was being synced
+    latency: Latency | None = None  # of its puts
 
     @property
     def processes(self) -> list[Usage]:

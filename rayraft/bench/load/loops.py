@@ -18,7 +18,7 @@ from rayraft.bench.load.bottleneck import LATE_SEND_SECONDS, check_late_sends, w
 from rayraft.bench.progress import Phase
 from rayraft.bench.report.histogram import Histogram
 from rayraft.bench.report.metrics import Latency
-from rayraft.lab.stats import clock
+from rayraft.lab.stats import clock, min_samples
 from rayraft.util.console import format_rate
 from rayraft.util.text import counted
 
@@ -69,7 +69,7 @@ def measure_interleaved(
 ) -> list[Latency]:
     """Make each call ``count`` times, alternating in blocks so that machine noise affects all calls equally.
 
-    With ``seconds``, blocks of that size are repeated until the time has passed instead.
+    With ``seconds``, blocks of that size are repeated instead, until the time has passed and a p99 is known.
     """
     measured = [Histogram() for _ in calls]
     for call in calls:  # actors that are still starting would skew the first samples
@@ -90,7 +90,7 @@ def measure_interleaved(
                 latencies.add(clock() - begin)
         if phase is not None:
             phase.advance(len(measured[0]) if seconds is None else clock() - begun, sum(map(len, measured)))
-        if seconds is not None and clock() - begun >= seconds:
+        if seconds is not None and clock() - begun >= seconds and len(measured[0]) >= min_samples(99):
             break
     return [Latency.of(latencies) for latencies in measured]
 

@@ -1,106 +1,163 @@
-"""The few sentences that answer a run: its latency and throughput, and whether a write was lost."""
+"""The table that answers a run, with a column per group size. The terminal, HTML and Markdown all show this one."""
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
 
 from rayraft.bench.report.exports import Repeats
-from rayraft.bench.report.metrics import Series, Unit
-from rayraft.bench.report.results import Results
+from rayraft.bench.report.metrics import LOWER_BOUND_MARK
+from rayraft.bench.report.results import Results, Row, series_by_name
 from rayraft.bench.section_keys import split_size
 from rayraft.util.text import counted
 
-PLACEHOLDER: Final = re.compile(r"{(.*?)}")
-# Each entry lists alternatives. The first whose metrics were all measured is used.
-HIGHLIGHT_TEMPLATES: Final[Sequence[Sequence[str]]] = (
-    ("Median latency is {sequential.commit.p50} for a put and {sequential.read.p50} for a linearizable read.",
-     "Median put latency is {breakdown.sequential.p50}."),
-    ("Put throughput is {pipelined.rate} ops/s pipelined from one thread and {batched.rate} ops/s in batches.",
-     "Pipelined puts from one thread reach {pipelined.rate} ops/s.",
-     "Batched puts reach {batched.rate} ops/s."),
-    ("Callers in separate processes reach {peers.processes.rayraft.rate} puts/s, compared with "
-     "{peers.processes.etcd.rate} on etcd. Coroutines that share a handle reach {peers.callers.rayraft.rate}, compared "
-     "with {peers.callers.etcd.rate}.",
-     "Coroutines that share a handle reach {peers.callers.rayraft.rate} puts/s, compared with "
-     "{peers.callers.etcd.rate} on etcd.",
-     "Closed-loop coroutines reach {coroutines.rate} puts/s.",
-     "Closed-loop threads reach {threads.rate} puts/s."),
-    ("Median downtime after the leader is killed is {failover.downtime.p50}.",),
-    ("Linearizable multi-key reads reach {reads.linearizable.batched} keys/s.",),
-    ("Latency stays low up to {open-loop.knee} ops/s.",),
-    ("Acquiring and releasing a lock takes {coordination.lock.p50}, and a change reaches its watcher in "
-    "{coordination.change.p50}.",),
-    ("A restarted node replays {recovery.replay} commands per second.",),
-    ("A snapshot pauses commits for at most {snapshots.pause}.",),
-    ("A put takes {links.links.one.p50} over links and {links.remote_calls_alone.one.p50} over Ray remote calls.",),
-    ("Node memory grows by {memory.growth} in the second half of the run.",),
-)  # fmt: skip
+TITLE: Final = "Latency, throughput and lost writes"
+COMMIT: Final = "Commit latency"
+READ: Final = "Read latency"
+THROUGHPUT: Final = "Throughput"
+UNDER_LOAD: Final = "  latency at that throughput"
+LOST: Final = "Lost writes"
+NOT_MEASURED: Final = "not measured"
+PUT_LOADS: Final = {
+    "pipelined": "{width:,} puts in flight",
+    "batched": "batches of {batch:,} puts",
+    "threads": "{width:,} threads",
+    "coroutines": "{width:,} coroutines",
+}
+# The table has the main results of these. Any other section needs its own table.
+SUMMARIZED_SECTIONS: Final = ("sequential", "curve", *PUT_LOADS, "processes", "failover")
+MARKDOWN_SYNTAX: Final = re.compile(r"[\\`*_\[\]<>|&~$]")
 
 
-def highlights(figures: Mapping[str, Series], sections: Mapping[str, Results]) -> list[str]:
-    """Return each section's main latency and throughput, unless the table of group sizes has them."""
-    user_methods = {name for name, results in sections.items() if results.is_user_method}
-    built_in = {name for name in figures if name.partition(".")[0] not in user_methods}
-    sentences = []
-    covered = set()
-    for alternatives in HIGHLIGHT_TEMPLATES:
-        template = next((text for text in alternatives if built_in.issuperset(PLACEHOLDER.findall(text))), "")
-        sentences.append(PLACEHOLDER.sub(lambda found: _without_rate_unit(figures[found[1]]), template))
-        covered |= {name.partition(".")[0] for name in PLACEHOLDER.findall(template)}
-    for section, results in sections.items():
-        if section in covered or split_size(section)[1] or "sizes" in results.details:
-            continue
-        prefix = f"{section}."
-        own = {name.removeprefix(prefix): series for name, series in figures.items() if name.startswith(prefix)}
-        parts = [f"{own[name]} {words}" for name, words in _main_metrics(section, results, own).items() if name in own]
-        if parts:
-            sentences.append(f"{section}: {'; '.join(parts)}.")
-    return [*filter(None, sentences)]
+class Cell(NamedTuple):
+    nodes: int  # 0 if unknown
+    heading: str  # the label of the row that this one is indented under, or else its own
+    label: str
+    metric: str
 
 
-def _without_rate_unit(series: Series) -> str:
-    return str(series).replace("/s", "")  # the sentence names the unit
+def is_summarized(key: str, results: Results) -> bool:
+    return split_size(key)[0] in SUMMARIZED_SECTIONS and not results.is_user_method
 
 
-def _main_metrics(section: str, results: Results, own: Mapping[str, Series]) -> dict[str, str]:
-    """Return the names of a section's main metrics, each with the words that follow its value."""
-    if results.is_user_method:
-        return {
-            "alone.p50": "median latency with one caller",
-            "callers.rate": f"with {counted(results.details['callers'], 'caller')} that each wait for a reply",
-            "fixed.p50": "median latency",
-            "fixed.rate": "in an open loop",
-        }
-    if section == "processes":
-        return dict(map(_process_load, results.details.get("rows", ())))
-    if section == "ycsb":
-        return {f"{workload}.rate": f"for workload {workload}" for workload in results.details.get("rows", ())}
-    if section == "sharding":
-        return {name: f"puts on {name.partition('.')[0]} machines" for name in own if name.endswith(".puts")}
-    latencies = [name for name in own if name.endswith("p50") and own[name].unit is Unit.SECONDS]
-    rates = [name for name in own if name.endswith(("rate", "fill")) and own[name].unit is Unit.PER_SECOND]
-    return {name: f"for {section}.{name}" for name in (*latencies[:1], *rates[:1])}
-
-
-def _process_load(row: Any) -> tuple[str, str]:
-    """Return the metric and the description of a row of the `processes` section."""
-    if row.clients:
-        return f"clients_{row.clients}.rate", f"from {counted(row.clients, 'client')} that each wait for a reply"
-    return f"{row.processes}.rate", f"pipelined from {counted(row.processes, 'process')}"
-
-
-def lost_writes(repeats: Repeats) -> Iterator[str]:
-    """Yield what the sections found when they checked their data, and which of them made no such check."""
-    outcomes: dict[str, set[bool | None]] = {}
+def answer_table(repeats: Repeats, default_nodes: int) -> Results:
+    """Return the table, with medians over the repeats. It has no rows if no section has a figure for it."""
+    figures = series_by_name(repeats)
+    rows: dict[tuple[str, str], dict[int, str]] = {}
+    sources: dict[int, list[Results]] = {}
     for repeat in repeats:
-        for section, results in repeat.items():
-            outcomes.setdefault(section, set()).add(results.intact)
-    broken = [section for section, found in outcomes.items() if False in found]
-    intact = [section for section, found in outcomes.items() if found == {True}]
-    unchecked = [section for section in outcomes if section not in (*broken, *intact)]
-    if broken:
-        yield f"Acknowledged writes were LOST, or reads were stale, in {', '.join(broken)}."
-    if intact:
-        yield f"No acknowledged write was lost in {', '.join(intact)}: the data was read back and checked."
-    if unchecked:
-        yield f"Lost writes were not checked in {', '.join(unchecked)}."
+        for key, results in repeat.items():
+            for cell in _cells(key, results, default_nodes):
+                series = figures.get(f"{key}.{cell.metric}")
+                text = series.formatted_median if series else "too few calls"
+                rows.setdefault((cell.heading, cell.label), {})[cell.nodes] = text
+                sources.setdefault(cell.nodes, []).append(results)
+    if any(is_summarized(*section) for repeat in repeats for section in repeat.items()) and rows:
+        rows = _with_main_rows(rows)
+    if rows:
+        rows[LOST, LOST] = {nodes: _lost_writes(measured) for nodes, measured in sources.items()}
+    headers = {nodes: _header(nodes, sources[nodes]) for nodes in sorted(sources)}
+    table = [
+        Row(label, {header: texts.get(nodes, NOT_MEASURED) for nodes, header in headers.items()})
+        for (_, label), texts in rows.items()
+    ]
+    return Results(TITLE, table, [*_lower_bounds(repeats), *_other_checks(repeats)])
+
+
+def _cells(key: str, results: Results, default_nodes: int) -> Iterator[Cell]:
+    """Yield what a section contributes to the table."""
+    section, listed_nodes = split_size(key)
+    details = results.details
+    observed = results.groups[0].voters + results.groups[0].learners if results.groups else 0
+    nodes = listed_nodes or observed or default_nodes
+    if results.is_user_method and "alone" in details:
+        yield from _latency(observed, f"{key}: latency of one caller", "alone.")
+        label = f"{key}: throughput, {counted(details['callers'], 'caller')}"
+        yield from _throughput(observed, label, "callers.rate", "callers.")
+    elif results.is_user_method:
+        yield from _throughput(observed, f"{key}: throughput at the given rate", "fixed.rate", "fixed.")
+    elif section == "sequential":
+        yield from _latency(nodes, COMMIT, "commit.")
+        yield from _latency(nodes, READ, "read.")
+    elif section == "curve":
+        for size in details.get("sizes", ()):
+            prefix = f"sizes.{size['nodes']}."
+            yield from _latency(size["nodes"], COMMIT, prefix)
+            yield from _latency(size["nodes"], READ, f"{prefix}read.")
+            yield from _throughput(size["nodes"], f"{THROUGHPUT}, peak puts", f"{prefix}peak", f"{prefix}at_peak.")
+    elif section in PUT_LOADS:
+        yield from _throughput(nodes, f"{THROUGHPUT}, {PUT_LOADS[section].format_map(details)}", "rate", "update.")
+    elif section == "processes":
+        for load in details.get("rows", ()):
+            name = f"clients_{load.clients}" if load.clients else load.processes
+            who = counted(load.clients, "client") if load.clients else counted(load.processes, "client process")
+            yield from _throughput(nodes, f"{THROUGHPUT}, puts from {who}", f"{name}.rate", f"{name}.")
+    elif section == "failover":
+        label = "Downtime after the leader is killed, median"
+        yield Cell(nodes, label, label, "downtime.p50")
+
+
+def _latency(nodes: int, label: str, prefix: str, heading: str = "") -> Iterator[Cell]:
+    yield Cell(nodes, heading or label, f"{label}, median", f"{prefix}p50")
+    yield Cell(nodes, heading or label, f"{label}, p99", f"{prefix}p99")
+
+
+def _throughput(nodes: int, label: str, metric: str, latency_prefix: str) -> Iterator[Cell]:
+    yield Cell(nodes, label, label, metric)
+    yield from _latency(nodes, UNDER_LOAD, latency_prefix, label)
+
+
+def _with_main_rows(rows: Mapping[tuple[str, str], dict[int, str]]) -> dict[tuple[str, str], dict[int, str]]:
+    """Put the latencies and the throughput first. One that the run left out gets an empty row."""
+    main: dict[tuple[str, str], dict[int, str]] = {}
+    for name in COMMIT, READ, THROUGHPUT:
+        main |= {key: texts for key, texts in rows.items() if key[0].startswith(name)} or {(name, name): {}}
+    return {**main, **rows}
+
+
+def _header(nodes: int, measured: Iterable[Results]) -> str:
+    is_disturbed = any(path.changes and path.nodes == nodes for results in measured for path in results.paths)
+    return (counted(nodes, "node") if nodes else "your object") + " (disturbed)" * is_disturbed
+
+
+def _lost_writes(measured: Sequence[Results]) -> str:
+    if any(results.is_broken for results in measured):
+        return "CHECK FAILED"
+    if all(results.intact for results in measured):
+        return "0"
+    return "partly checked" if any(results.intact for results in measured) else "not checked"
+
+
+def _lower_bounds(repeats: Repeats) -> Iterator[str]:
+    sizes = [size for repeat in repeats if "curve" in repeat for size in repeat["curve"].details.get("sizes", ())]
+    if limits := dict.fromkeys(size["limit"] for size in sizes if size["is_lower_bound"]):
+        yield f"{LOWER_BOUND_MARK} marks a lower bound: the throughput was limited by {' or '.join(limits)}."
+
+
+def _other_checks(repeats: Repeats) -> Iterator[str]:
+    """Yield what the sections outside the table found when they checked their data."""
+    others: dict[str, list[Results]] = {}
+    for repeat in repeats:
+        for key, results in repeat.items():
+            if not is_summarized(key, results) and not results.is_user_method:
+                others.setdefault(key, []).append(results)
+    outcomes: dict[str, list[str]] = {}
+    for key, measured in others.items():
+        outcomes.setdefault(_lost_writes(measured), []).append(key)
+    for outcome, keys in outcomes.items():
+        yield f"{LOST} in {', '.join(keys)}: {outcome}."
+
+
+def as_markdown(table: Results, paragraphs: Iterable[str]) -> str:
+    """Return the table in GitHub's Markdown, followed by its notes and ``paragraphs``."""
+    lines = [_markdown_row(["", *table.columns]), "| --- |" + " ---: |" * len(table.columns)]
+    lines += [_markdown_row([row.name, *map(str, row.cells.values())]) for row in table.rows]
+    blocks = ["\n".join(lines)] if table.rows else []
+    return "\n\n".join([*blocks, *map(_escape_markdown, (*table.notes, *paragraphs))]) + "\n"
+
+
+def _markdown_row(cells: Iterable[str]) -> str:
+    return f"| {' | '.join(_escape_markdown(cell).replace('  ', '&emsp;') for cell in cells)} |"
+
+
+def _escape_markdown(text: str) -> str:
+    return MARKDOWN_SYNTAX.sub(r"\\\g<0>", text).replace("\n", " ")

@@ -85,12 +85,16 @@ def draw_curves(repeats: Sequence[Mapping[str, Any]]) -> bytes:
     return _draw(curves, labels, repeats[0]["value_size"], any(map(is_generator_limited, results)))
 
 
-def draw_offered(repeats: Sequence[Mapping[str, Any]], nodes: int) -> bytes:
-    """Return a PNG of the `open-loop` section, given that section's JSON in each repeat."""
-    points = points_until_saturation([repeat["steps"] for repeat in repeats])
-    key = "rayraft", nodes
-    limited = any(is_generator_limited(one) for repeat in repeats for one in repeat["steps"])
-    return _draw({key: points}, {key: f"rayraft, {describe_size(nodes, 0)}"}, repeats[0]["value_size"], limited)
+def draw_offered(sizes: Mapping[int, Sequence[Mapping[str, Any]]]) -> bytes:
+    """Return a PNG of the `open-loop` section, given that section's JSON for each group size in each repeat."""
+    curves = {
+        ("rayraft", nodes): points_until_saturation([repeat["steps"] for repeat in repeats])
+        for nodes, repeats in sizes.items()
+    }
+    labels = {key: f"rayraft, {counted(key[1], 'node')}" for key in curves}
+    runs = [repeat for repeats in sizes.values() for repeat in repeats]
+    limited = any(is_generator_limited(one) for run in runs for one in run["steps"])
+    return _draw(curves, labels, runs[0]["value_size"], limited)
 
 
 def _draw(

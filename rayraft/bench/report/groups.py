@@ -1,6 +1,6 @@
 """The description of a measured group, as its nodes gave it."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -35,8 +35,12 @@ class GroupDescription:
     value_bytes: int | None = None
 
     def __str__(self) -> str:
+        return self.describe(self._members() + self._placement())
+
+    def describe(self, members: str = "") -> str:
+        """Return the class, the settings and the data, with ``members`` in the place of the group's size."""
         name = self._values("class")
-        parts = [self._members() + self._placement(), *self._switches(), self._values("file_system")]
+        parts = [members, *self._switches(), self._values("file_system")]
         if self.records:
             size = f" of {counted(self.value_bytes, 'byte')}" if self.value_bytes else ""
             parts.append(counted(self.records, "record") + size)
@@ -49,7 +53,12 @@ class GroupDescription:
         """The software and hardware of the nodes. Empty if they did not report it."""
         parts = [f"{name} {self._values(name)}" for name in SOFTWARE if name in self.nodes]
         parts += [f"CPU priority {self._values('niceness')}"] * ("niceness" in self.nodes)
-        parts += [" or ".join(counted(cores, "core") for cores in self.nodes.get("cores", ()))]
+        return ", ".join(filter(None, [*parts, self.hardware]))
+
+    @property
+    def hardware(self) -> str:
+        """The cores, memory and processor of the nodes' machines. Empty if they did not report it."""
+        parts = [" or ".join(counted(cores, "core") for cores in self.nodes.get("cores", ()))]
         parts += [" or ".join(f"CPU limit {limit:g}" for limit in self.nodes.get("cpu_limit", ()))]
         parts += [" or ".join(dict.fromkeys(map(format_size, self.nodes.get("memory_bytes", ()))))]
         return ", ".join(filter(None, [*parts, self._values("processor")]))
@@ -89,3 +98,13 @@ def distinct(lists: Iterable[Iterable[GroupDescription]]) -> list[GroupDescripti
     """Return each description once, in order."""
     groups = [group for each in lists for group in each]
     return [group for position, group in enumerate(groups) if group not in groups[:position]]
+
+
+def describe_conditions(groups: Sequence[GroupDescription]) -> Iterator[str]:
+    """Yield the placement, the hardware and the settings of groups that may differ in size. Some may be empty."""
+    if {(group.shards, len(group.machines), group.unresponsive) for group in groups} == {(1, 1, 0)}:
+        yield "All nodes on one machine"
+    else:
+        yield ", ".join(dict.fromkeys(group._members() + group._placement() for group in groups))
+    yield " or ".join(dict.fromkeys(group.hardware for group in groups if group.hardware))
+    yield from dict.fromkeys(group.describe() for group in groups)

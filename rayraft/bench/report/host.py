@@ -19,12 +19,6 @@ def describe_ray_machines(surroundings: Mapping[str, Any]) -> list[str]:
 def host_warnings(surroundings: Mapping[str, Any]) -> Iterator[str]:
     if not surroundings.get("was_idle", True):
         yield "This machine was busy when the run started, so the results are unreliable."
-    if warning := steal_warning(surroundings):
-        yield warning
-
-
-def steal_warning(surroundings: Mapping[str, Any]) -> str:
-    """Return a warning if the hypervisor took much of the CPU time (steal time), otherwise an empty string."""
-    steal = surroundings.get("steal", 0.0)
-    text = f"CPU steal on this virtual machine was {steal:.0%}, so latencies are inflated."
-    return text if steal > CPU_STEAL_WARNING_THRESHOLD else ""
+    steal = surroundings.get("steal", 0.0)  # the share of the CPU time that the hypervisor took
+    if steal > CPU_STEAL_WARNING_THRESHOLD:
+        yield f"CPU steal on this virtual machine was {steal:.0%}, so latencies are inflated."

@@ -6,6 +6,7 @@ import re
 import shlex
 import sys
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
 from html import escape
 from pathlib import Path
 from string import Template
@@ -13,7 +14,6 @@ from typing import Any, Final
 
 from rayraft.bench.load import baselines
 from rayraft.bench.report.metrics import Series
-from rayraft.bench.report.overview import overview_results
 from rayraft.bench.report.plots import OVERVIEW_PLOT, Plot, plot_report
 from rayraft.bench.report.report import Report, without_options
 from rayraft.bench.report.results import Results, Row, as_html, merge_warnings
@@ -24,6 +24,10 @@ GENERATOR_WARNING: Final = "was the bottleneck"  # part of each warning about a 
 GENERATOR_ADVICE: Final = (
     "the benchmark's own callers could not send more at some loads, so the group may be faster than those rows say. To "
     "load it from several processes, run the section curve or processes."
+)
+DETAILS_INTRODUCTION: Final = (
+    "A baseline is the same work without rayraft, which shows what the machine and Ray cost. A ratio, marked x, "
+    "divides one result by another. p50 is the median."
 )
 NUMBER_WITH_UNIT: Final = re.compile(r"(?<=\d) (?=\w)|(?<=≥) ")  # matches the space
 METHOD_OPTIONS: Final = ("seconds", "warmup", "rate", "callers", "seed")  # all that apply to a user's own object
@@ -73,7 +77,7 @@ def render_fragment(report: Report) -> str:
     except ImportError as error:
         drawn, missing = [], f"<p>{escape(str(error))}</p>"
     heading = f'<table class="setting">{_render_rows(report.heading())}</table>'
-    parts = [_render_answer(report, drawn), *_render_warnings(report), heading]
+    parts = [_render_answer(report, drawn), heading]
     for name in report.sections:
         parts += [f"<h3>{escape(_section_heading(name))}</h3>", _render_section(report, name, drawn)]
     return "".join([*parts, _render_ranges(report), missing])
@@ -87,10 +91,8 @@ def render_page(report: Report, drawn: list[Plot]) -> str:
             (name, text) for name, text in peers.details.get("versions", {}).items() if name not in report.surroundings
         ]
         versions += [(name, f"not measured: {why}") for name, why in peers.details.get("left_out", {}).items()]
-    network = [f"Network: {text}." for label, text in report.heading() if label == "network"]
-    summary = [*report.describe_groups(str), *network, report.about]
-    about = "".join(f"<li>{escape(line)}</li>" for line in summary)
-    parts = [_render_answer(report, drawn), *_render_warnings(report), f"<ul>{about}</ul>"]
+    parts = [_render_answer(report, drawn)]
+    parts += ["<h2>Details, baselines and ratios</h2>", f"<p>{DETAILS_INTRODUCTION}</p>"]
     if (comparison := comparison_results(figures)).rows:
         parts.append(as_html(comparison.table()))
     for name in report.sections:
@@ -99,11 +101,10 @@ def render_page(report: Report, drawn: list[Plot]) -> str:
         parts.append(f"<pre><code>{escape(command)}</code></pre>")
         parts += [_render_section(report, name, drawn), _copyable_metrics(report, name, command)]
     parts.append(_render_ranges(report))
-    environment = [row for row in report.heading() if row[0] not in ("group", "network")]  # those are at the top
     return Template(Path(__file__).with_name("report.html").read_text(encoding="utf-8")).substitute(
         version=escape(str(report.surroundings["rayraft"])),
         body="\n".join(parts),
-        settings=_render_rows([*environment, *dict.fromkeys(versions)]),
+        settings=_render_rows([*report.heading(), *dict.fromkeys(versions)]),
         commands=escape("\n".join(commands)),
         plan=escape(json.dumps(_options_in_use(report), indent=2, default=str)),
         json=json.dumps(report.as_json(), default=str).replace("</", "<\\/"),
@@ -123,7 +124,7 @@ def comparison_results(figures: Mapping[str, Series]) -> Results:
     }
     notes = [text for name, text in floors.items() if any(name in row.cells for row in rows)]
     return Results(
-        "rayraft relative to peers and baselines",
+        "rayraft's result divided by that of each baseline or other system",
         rows,
         ["Latency: lower is better. Throughput: higher is better.", *notes],
     )
@@ -133,7 +134,8 @@ def _section_command(report: Report, section: str) -> str:
     """Return the command that runs only this section with the same options, or else the program that ran it."""
     if report.surroundings["command"].split()[1:2] != ["bench"]:
         return str(report.surroundings["command"])
-    words = without_options(shlex.split(report.surroundings["command"]), "--only", "--json", "--html", "--csv", "--hdr")
+    outputs = ("--json", "--html", "--csv", "--hdr", "--markdown")
+    words = without_options(shlex.split(report.surroundings["command"]), "--only", *outputs)
     section, nodes = split_size(section)
     if nodes:
         words = [*without_options(words, "--nodes"), "--nodes", str(nodes)]
@@ -155,7 +157,7 @@ def _render_rows(rows: Iterable[tuple[str, str]]) -> str:
 def _render_ranges(report: Report) -> str:
     if len(report.repeats) < 2:
         return ""
-    return f"<h2>Summary</h2>{as_html(report.medians(sys.maxsize))}"
+    return f"<h2>All metrics</h2>{as_html(report.medians(sys.maxsize))}"
 
 
 def _section_heading(name: str) -> str:
@@ -164,19 +166,12 @@ def _section_heading(name: str) -> str:
 
 
 def _render_answer(report: Report, drawn: Iterable[Plot]) -> str:
-    sentences = "".join(f"<p>{escape(line)}</p>" for line in report.answer())
-    return _render_overview(report, drawn) + sentences
-
-
-def _render_overview(report: Report, drawn: Iterable[Plot]) -> str:
-    """Return the table of group sizes with its plot beside it. The styles are inline, as a notebook needs them."""
-    overview = overview_results(report.repeats, report.figures())
-    if overview is None:
-        return ""
-    unbroken = NUMBER_WITH_UNIT.sub("&nbsp;", as_html(overview.table()))  # the cells wrap to leave room for the plot
-    table = f'<div class="overview" style="flex: 1 1 36rem; min-width: 0">{unbroken}</div>'
-    plots = [f'<div style="flex: 0 1 26rem">{_render_plot(plot)}</div>' for plot in drawn if plot.name == OVERVIEW_PLOT]
-    return f'<div style="display: flex; flex-wrap: wrap; gap: 1rem">{table}{"".join(plots)}</div>'
+    """Return the main table with its conditions and warnings, and any plot of the group sizes."""
+    answer = report.answer()
+    table = NUMBER_WITH_UNIT.sub("&nbsp;", as_html(replace(answer, notes=()).table())) if answer.rows else ""
+    lines = [f"<p>{escape(line)}</p>" for line in (*answer.notes, report.conditions)]
+    plots = [_render_plot(plot) for plot in drawn if plot.name == OVERVIEW_PLOT]
+    return f'<div class="answer">{"".join([table, *lines, *_render_warnings(report), *plots])}</div>'
 
 
 def _render_warnings(report: Report) -> Iterator[str]:

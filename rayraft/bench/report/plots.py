@@ -4,11 +4,10 @@ import math
 import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import cycle
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeGuard
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeGuard
 
 from rayraft.bench.report.curve_plot import draw_curves, draw_offered
 from rayraft.bench.report.metrics import Metric, Unit
-from rayraft.bench.report.overview import median_sizes
 from rayraft.bench.report.report import Report
 from rayraft.bench.report.results import Results, Row
 from rayraft.bench.report.sizes_plot import draw_sizes
@@ -44,6 +43,7 @@ OVERVIEW_PLOT: Final = "by-group-size"
 LEGEND_COLUMNS: Final = 4
 TABLE_ONLY_COLUMNS: Final = ("p95", "p99.9", "min", "max")  # plotted only if a row has nothing else
 SPAN_COLORS: Final = {step: f"C{number}" for number, step in enumerate(STEPS)}  # from matplotlib's default cycle
+TOTAL_ROWS: Final = ("total", "rayraft, untraced", "etcd, sequential")  # the longest bars of a breakdown
 MIN_SPAN_FRACTION_FOR_LABEL: Final = 0.07  # fraction of the total; a narrower span is too small for its label
 
 
@@ -54,33 +54,49 @@ class Plot(NamedTuple):
 
 
 def plot_report(report: Report) -> Iterator[Plot]:
-    """Plot the results of each section, plus a timeline for the sections that recorded one."""
-    if sizes := median_sizes(report.repeats):
-        yield Plot(OVERVIEW_PLOT, "Throughput and latency against the number of nodes", draw_sizes(sizes))
+    """Plot the results of each section, plus any timeline. The plots of a section's group sizes share their axes."""
+    sizes = [size for repeat in _repeats_as_json(report, "curve") for size in repeat.get("sizes", ())]
+    if counts := sorted({size["nodes"] for size in sizes}):
+        caption = "Throughput and latency against the number of nodes"
+        yield Plot(OVERVIEW_PLOT, caption, draw_sizes(counts, report.figures()))
     for name, last in report.sections.items():
         results = report.results(name)
         section, nodes = split_size(name)
+        compared = {key: report.results(key) for key in report.sections if split_size(key)[0] == section}
         size = f", {counted(nodes, 'node')}" if nodes else ""
         label = section + size
         if last.is_user_method:
             section = ""
-        if section in ("curve", "open-loop"):
-            repeats = [one[name].as_json() for one in report.repeats if name in one]
-            nodes = results.groups[0].voters if results.groups else nodes or report.settings["nodes"]
-            yield Plot(
-                name, results.title, draw_curves(repeats) if section == "curve" else draw_offered(repeats, nodes)
-            )
+        if section == "curve":
+            yield Plot(name, results.title, draw_curves(_repeats_as_json(report, name)))
+        elif section == "open-loop":
+            if name == next(iter(compared)):  # one plot has all sizes
+                by_size = {_voters(report, key): _repeats_as_json(report, key) for key in compared}
+                yield Plot(name, "Latency against throughput of open-loop puts", draw_offered(by_size))
         elif section == "breakdown":
-            yield Plot(
-                name, "Sequential put latency by span, averaged around each percentile.", draw_breakdown(results, size)
-            )
-        elif drawn := draw_section_results(results, label):
+            caption = "Sequential put latency by span, averaged around each percentile."
+            yield Plot(name, caption, draw_breakdown(results, size, [*compared.values()]))
+        elif drawn := draw_section_results(results, label, [*compared.values()]):
             yield Plot(name, results.title, drawn)
-        if len(timeline := last.details.get("timeline", ())) > 1:
-            near = [(time, rate) for time, rate in timeline if -0.5 <= time <= 2.0]
+        if len(near := _around_kill(last)) > 1:
             events = [(time, event) for time, event in last.details["events"] if time <= 2.0]
-            kill = draw_timeline(near, events, f"Throughput during leader failover{size}", "Time since the kill (s)")
+            highest = max(rate for other in compared.values() for _, rate in _around_kill(other))
+            title = f"Throughput during leader failover{size}"
+            kill = draw_timeline(near, events, title, "Time since the kill (s)", highest)
             yield Plot(f"{name}-timeline", "Sequential put throughput around the last leader kill.", kill)
+
+
+def _repeats_as_json(report: Report, name: str) -> list[dict[str, Any]]:
+    return [repeat[name].as_json() for repeat in report.repeats if name in repeat]
+
+
+def _voters(report: Report, name: str) -> int:
+    groups = report.groups(name)
+    return groups[0].voters if groups else split_size(name)[1] or report.settings["nodes"]
+
+
+def _around_kill(results: Results) -> list[tuple[float, float]]:
+    return [(time, rate) for time, rate in results.details.get("timeline", ()) if -0.5 <= time <= 2.0]
 
 
 def _add_legend(axes: Axes) -> None:
@@ -94,13 +110,19 @@ def _add_legend(axes: Axes) -> None:
 
 
 def draw_timeline(
-    rates: Sequence[tuple[float, float]], events: Sequence[tuple[float, str]], title: str, x_label: str
+    rates: Sequence[tuple[float, float]],
+    events: Sequence[tuple[float, str]],
+    title: str,
+    x_label: str,
+    highest: float = 0.0,
 ) -> bytes:
-    """Return a PNG of (time, ops/s) points, with a vertical line for each event."""
+    """Return a PNG of (time, ops/s) points, with a vertical line for each event. The axis includes ``highest``."""
     drawing = new_figure(10.0, 4.2, title)
     axes: Axes = drawing.subplots()
     style_axes(axes)
     draw_throughput(axes, rates, "Throughput (ops/s)")
+    if highest:
+        axes.set_ylim(0, highest * 1.08)
     for (time, event), color in zip(events, cycle(EVENT_COLORS), strict=False):
         axes.axvline(time, color=color, linewidth=1, linestyle=(0, (4, 2)), label=f"{event}, {time:.2f} s")
     axes.set_xlabel(x_label, color=TEXT_COLOR)
@@ -112,8 +134,8 @@ def draw_timeline(
 # --- section results --------------------------------------------------------------------------------------------------
 
 
-def draw_section_results(results: Results, title: str = "") -> bytes | None:
-    """Return a PNG with one bar panel per unit. Return None if there is no data."""
+def draw_section_results(results: Results, title: str = "", compared: Sequence[Results] = ()) -> bytes | None:
+    """Return a PNG with one bar panel per unit, on axes that also fit ``compared``, or None if there is no data."""
     panels = [
         (unit, rows, columns)
         for unit in PANEL_TITLES
@@ -125,9 +147,16 @@ def draw_section_results(results: Results, title: str = "") -> bytes | None:
     heights = [1 + sum(max(1, len(columns) * 0.55) for _ in rows) for _, rows, columns in panels]
     drawing = new_figure(WIDTH, 0.6 + 0.45 * len(panels) + ROW_HEIGHT * sum(heights), title)
     every = drawing.subplots(len(panels), 1, squeeze=False, height_ratios=heights)
-    for (axes,), panel in zip(every, panels, strict=True):
-        _draw_bars(axes, *panel)
+    for (axes,), (unit, rows, columns) in zip(every, panels, strict=True):
+        _draw_bars(axes, unit, rows, columns, [value for one in (results, *compared) for value in _values(one, unit)])
     return figure_to_png(drawing)
+
+
+def _values(results: Results, unit: Unit) -> list[float]:
+    """Return the lengths of the bars in a panel."""
+    rows, columns = _rows_with_unit(results, unit) or ([], [])
+    cells = [row.cells.get(column) for _, row in rows for column in columns]
+    return [cell.value for cell in cells if _has_bar(cell, unit)]
 
 
 def _rows_with_unit(results: Results, unit: Unit) -> tuple[list[tuple[str, Row]], list[str]] | None:
@@ -152,23 +181,25 @@ def _bar_label(cell: Metric | str) -> str:
     return f"{cell} (n={cell.samples:,})" if isinstance(cell, Metric) and cell.samples else str(cell)
 
 
-def _draw_bars(axes: Axes, unit: Unit, rows: Sequence[tuple[str, Row]], columns: Sequence[str]) -> None:
-    width, seen = 0.84 / len(columns), list[float]()
+def _draw_bars(
+    axes: Axes, unit: Unit, rows: Sequence[tuple[str, Row]], columns: Sequence[str], scale: Sequence[float]
+) -> None:
+    """Draw a panel whose axis fits the values in ``scale``."""
+    width = 0.84 / len(columns)
     for number, (column, color) in enumerate(zip(columns, COLORS, strict=False)):
         cells = [(at, row.cells.get(column)) for at, (_, row) in enumerate(rows)]
         shown = {at: cell.value for at, cell in cells if _has_bar(cell, unit)}
         if shown:
-            seen += shown.values()
             positions = [at + (number - (len(columns) - 1) / 2) * width for at in shown]
             bars = axes.barh(positions, [*shown.values()], width * 0.9, color=color, label=column)
             texts = [_bar_label(rows[at][1].cells[column]) for at in shown]
             axes.bar_label(bars, texts, fontsize=7, color=TEXT_COLOR, padding=2)
-    if max(seen) > MIN_RATIO_FOR_LOG_SCALE * min(seen):
+    if max(scale) > MIN_RATIO_FOR_LOG_SCALE * min(scale):
         axes.set_xscale("log")
         axes.set_xlabel("log scale", fontsize=8, color=TEXT_COLOR)
-        axes.set_xlim(min(seen) / 2, max(seen) * 20)
+        axes.set_xlim(min(scale) / 2, max(scale) * 20)
     else:
-        axes.set_xlim(0, max(seen) * 1.45)
+        axes.set_xlim(0, max(scale) * 1.45)
     labels = [textwrap.fill(name, LABEL_WIDTH, break_long_words=False, break_on_hyphens=False) for name, _ in rows]
     axes.set_yticks(range(len(rows)), labels)
     axes.invert_yaxis()
@@ -185,17 +216,14 @@ def _draw_bars(axes: Axes, unit: Unit, rows: Sequence[tuple[str, Row]], columns:
 # --- latency breakdown ------------------------------------------------------------------------------------------------
 
 
-def draw_breakdown(breakdown: Results, title_suffix: str = "") -> bytes:
+def draw_breakdown(breakdown: Results, title_suffix: str = "", compared: Sequence[Results] = ()) -> bytes:
     """Return a PNG of the leader and follower spans of sequential puts, next to untraced and etcd totals."""
     drawing = new_figure(10, 5.2, f"Put latency breakdown{title_suffix}")
     spans_of_one_caller = breakdown.rows[1].cells
     percentiles = {name: cell for name, cell in spans_of_one_caller.items() if name in ("p50", "p99")}
     for (axes,), percentile in zip(drawing.subplots(len(percentiles), 1, squeeze=False), percentiles, strict=True):
         count = getattr(percentiles[percentile], "samples", None)
-        durations: dict[str, float] = {}
-        for row in breakdown.rows:  # the rows for sequential puts come first
-            if isinstance(cell := row.cells.get(percentile), Metric) and not math.isnan(cell.value):
-                durations.setdefault(row.name.strip(), cell.value)
+        durations = _span_durations(breakdown, percentile)
         leader = {span: durations[SPAN_LABELS[span]] for span in STEPS}
         lanes: dict[str, Mapping[str, float]] = {f"traced, {format_duration(durations['total'])}": leader}
         follower = {
@@ -221,6 +249,8 @@ def draw_breakdown(breakdown: Results, title_suffix: str = "") -> bytes:
                     text = name.replace(" ", "\n")
                     axes.text(begin + seconds / 2, lane, text, ha="center", va="center", fontsize=8, color=TEXT_COLOR)
                 begin += seconds
+        everyone = [_span_durations(one, percentile) for one in (breakdown, *compared)]
+        axes.set_xlim(0, 1.05 * max(each.get(name, 0.0) for each in everyone for name in TOTAL_ROWS))
         axes.set_yticks(range(len(lanes)), [*lanes])
         axes.invert_yaxis()
         about = f" of {count:,} traced puts" if count else ""
@@ -229,3 +259,11 @@ def draw_breakdown(breakdown: Results, title_suffix: str = "") -> bytes:
         format_axis(axes.xaxis, Unit.SECONDS.display)
     drawing.legend(*axes.get_legend_handles_labels(), loc="outside lower center", ncols=len(STEPS), fontsize=8)
     return figure_to_png(drawing)
+
+
+def _span_durations(breakdown: Results, percentile: str) -> dict[str, float]:
+    durations: dict[str, float] = {}
+    for row in breakdown.rows:  # the rows for sequential puts come first
+        if isinstance(cell := row.cells.get(percentile), Metric) and not math.isnan(cell.value):
+            durations.setdefault(row.name.strip(), cell.value)
+    return durations

@@ -14,15 +14,14 @@ from rich.table import Table
 from rich.text import Text
 
 from rayraft.bench.plan import Plan
-from rayraft.bench.report.answer import highlights, lost_writes
+from rayraft.bench.report.answer import answer_table, as_markdown, is_summarized
 from rayraft.bench.report.compare import Comparison, compare
 from rayraft.bench.report.exports import LOWER_BOUND_WARNING, write_csv, write_histogram_logs
-from rayraft.bench.report.groups import GroupDescription, distinct
-from rayraft.bench.report.host import describe_ray_machines, host_warnings, steal_warning
+from rayraft.bench.report.groups import GroupDescription, describe_conditions, distinct
+from rayraft.bench.report.host import describe_ray_machines, host_warnings
 from rayraft.bench.report.metrics import Series
-from rayraft.bench.report.overview import overview_results, trends
 from rayraft.bench.report.paths import disturbances
-from rayraft.bench.report.results import TEXT_WIDTH, Results, as_text, merge_warnings
+from rayraft.bench.report.results import TEXT_WIDTH, Results, as_text, merge_warnings, series_by_name
 from rayraft.lab.environment import describe_environment
 from rayraft.ray.machines.storage_checks import file_system
 from rayraft.util.console import format_size, make_table, wrap_name
@@ -88,40 +87,50 @@ class Report:
         """Compare with an earlier result or its file, and test each change for significance."""
         return compare(before.as_json() if isinstance(before, Report) else before, self.as_json())
 
-    def print(self, console: Console) -> None:
-        console.print(self.heading_table())
+    def print(self, console: Console, *, verbose: bool = True) -> None:
+        """Print the main table and any warnings, then the details. Only ``verbose`` has what that table sums up."""
+        answer = self.answer()
+        if answer.rows:
+            console.print(replace(answer, notes=()).table())
+        for line in (*answer.notes, self.conditions):
+            console.print(Text(line), soft_wrap=True)  # so that it can be pasted as one line
         for warning in self.warnings():
-            console.print(f"[yellow]{escape(warning)}[/]", highlight=False)
-        for name in self.sections:
-            console.print(self.results(name).table())
-            for line in dict.fromkeys(map(str, self.results(name).paths)):
-                console.print(f"[dim]path: {escape(line)}[/]", highlight=False)
-        if len(self.repeats) > 1:
+            console.print(Text(warning, "yellow"))
+        console.print()
+        if verbose:
+            console.print(self.heading_table())
+        for name, last in self.sections.items():
+            if verbose or not is_summarized(name, last):
+                console.print(self.results(name).table())
+            if verbose:
+                for line in dict.fromkeys(map(str, self.results(name).paths)):
+                    console.print(Text(f"path: {line}", "dim"))
+        if verbose and len(self.repeats) > 1:
             console.print(self.medians(console.width))
-        self.print_answer(console)
 
     def __repr__(self) -> str:
         return as_text(self.print)
 
     # --- internals ----------------------------------------------------------------------------------------------------
 
-    def answer(self) -> list[str]:
-        """Return the sentences that sum up the run. Figures are medians, with their ranges over the repeats."""
-        main_figures = highlights(self.figures(), self.sections)
-        return [*trends(self.repeats, self.surroundings), *main_figures, *lost_writes(self.repeats)]
+    def answer(self) -> Results:
+        """Return the table that every output begins with."""
+        return answer_table(self.repeats, self.settings["nodes"])
 
-    def print_answer(self, console: Console) -> None:
-        """Print the table of group sizes and the `answer`. They go last, because a terminal shows the end."""
-        if not self.repeats:
-            return
-        console.print()
-        if overview := overview_results(self.repeats, self.figures()):
-            console.print(overview.table())
-        console.print("[bold]Summary[/]")
-        for line in self.answer():
-            console.print(Text(line))
-        if warnings := [*self.warnings()]:
-            console.print(Text(f"Also read the {counted(len(warnings), 'warning')} above.", "yellow"))
+    @property
+    def conditions(self) -> str:
+        """One line with the hardware and the settings behind the `answer`."""
+        host = self.surroundings
+        names = [name for name, last in self.sections.items() if is_summarized(name, last) or last.is_user_method]
+        parts = [*describe_conditions(distinct(map(self.groups, names or self.sections)))]
+        if host.get("round_trip_ms"):
+            parts.append(self._describe_network())
+        repeats = f"medians of {len(self.repeats)} repeats" if len(self.repeats) > 1 else "one repeat"
+        parts += [f"client with {counted(host['cores'], 'core')}", f"rayraft {host['rayraft']}", repeats]
+        return "; ".join(filter(None, parts)) + "."
+
+    def save_markdown(self, path: Path) -> None:
+        path.write_text(as_markdown(self.answer(), [self.conditions, *self.warnings()]), encoding="utf-8")
 
     @property
     def sections(self) -> dict[str, Results]:
@@ -164,10 +173,6 @@ class Report:
         """Return the groups that a section measured in any repeat, as their nodes described them."""
         return distinct(one.groups for one in self._section_results_per_repeat(section))
 
-    @property
-    def steal_warning(self) -> str:
-        return steal_warning(self.surroundings)
-
     def warnings(self) -> Iterator[str]:
         """Yield the reasons why the results may be unreliable."""
         if self.ended_early:
@@ -182,17 +187,7 @@ class Report:
 
     def figures(self) -> dict[str, Series]:
         """Return all metrics, keyed by ``section.name``, with their values in each repeat."""
-        series: dict[str, Series] = {}
-        for repeat in self.repeats:
-            for section, results in repeat.items():
-                for figure in results.figures():
-                    name = f"{section}.{figure.name}"
-                    series.setdefault(name, Series(figure.unit, figure.more_is_better, [])).values.append(figure.value)
-                    if figure.samples is not None:
-                        series[name].samples.append(figure.samples)
-                    if figure.is_lower_bound:
-                        series[name] = replace(series[name], is_lower_bound=True)
-        return series
+        return series_by_name(self.repeats)
 
     def as_json(self) -> dict[str, Any]:
         figures = {name: series.as_json() | self._warning_of(name, series) for name, series in self.figures().items()}
@@ -207,14 +202,6 @@ class Report:
             "figures": figures,
             "repeats": repeats,
         }
-
-    @property
-    def about(self) -> str:
-        """A one-sentence description of the run, apart from its groups."""
-        count = len(self.repeats)
-        repeats = f"medians of {count} repeats, with their ranges" if count > 1 else "one repeat"
-        etcd = f"; etcd {self.surroundings['etcd']}" if "etcd" in self.surroundings else ""
-        return f"Measured from a machine with {counted(self.surroundings['cores'], 'core')}{etcd}; {repeats}."
 
     def heading(self) -> list[tuple[str, str]]:
         """Return the environment and the groups measured so far as (label, text) pairs."""

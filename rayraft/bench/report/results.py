@@ -15,7 +15,7 @@ from rich.table import Table
 from rich.text import Text
 
 from rayraft.bench.report.groups import GroupDescription, distinct
-from rayraft.bench.report.metrics import Metric
+from rayraft.bench.report.metrics import Metric, Series
 from rayraft.bench.report.paths import CallPath, disturbances
 from rayraft.util.console import TextConsole, make_table
 
@@ -127,6 +127,21 @@ class Results:
         title, groups = f"{last.title} (medians of {len(repeats)} repeats)", distinct(one.groups for one in repeats)
         paths = [*dict.fromkeys(path for one in repeats for path in one.paths)]
         return replace(last, title=title, rows=rows, notes=[*notes], groups=groups, paths=paths)
+
+
+def series_by_name(repeats: Iterable[Mapping[str, Results]]) -> dict[str, Series]:
+    """Return the metrics of all sections, keyed by ``section.name``."""
+    series: dict[str, Series] = {}
+    for repeat in repeats:
+        for section, results in repeat.items():
+            for figure in results.figures():
+                name = f"{section}.{figure.name}"
+                series.setdefault(name, Series(figure.unit, figure.more_is_better, [])).values.append(figure.value)
+                if figure.samples is not None:
+                    series[name].samples.append(figure.samples)
+                if figure.is_lower_bound:
+                    series[name] = replace(series[name], is_lower_bound=True)
+    return series
 
 
 def merge_warnings(repeats: Iterable[Sequence[str]]) -> list[str]:

@@ -11,13 +11,13 @@ from rayraft.bench.load.open_loop import OPEN_LOOP_FOOTNOTES, OfferedLoadResult,
 from rayraft.bench.peers.systems import ETCD, LoadShape, PeerSystem, Systems, start_peers
 from rayraft.bench.plan import GroupUnderTest, Plan
 from rayraft.bench.progress import Phase, ProgressDisplay
+from rayraft.bench.report.answer import answer_table
 from rayraft.bench.report.curve_plot import describe_size, is_generator_limited
 from rayraft.bench.report.metrics import Metric, percentile_metric, rate_metric
 from rayraft.bench.report.results import Results, Row
-from rayraft.bench.report.sizes import sizes_results
 from rayraft.bench.sections.peak import ROUND_FRACTION
 from rayraft.bench.sections.size_summary import MIN_LATENCY_FRACTION, SizeSummary, add_peak, measure_one_caller
-from rayraft.util.console import format_rate
+from rayraft.util.console import format_duration, format_rate
 from rayraft.util.text import counted
 
 RATES_PER_DECADE: Final = (1, 1.5, 2, 3, 5, 7)
@@ -85,7 +85,8 @@ class Comparison:
             measured = self._measure_curves(plan, target, summary)
             self._curves += [Curve(name, plan.nodes, points, summary.machines) for name, points in measured.items()]
             if plan.rate:
-                self._add_size(replace(summary, peak=measured["rayraft"][0].achieved))
+                [point] = measured["rayraft"]
+                self._add_size(replace(summary, peak=point.achieved, at_peak=point.latency))
             stage.keep(self.results())
             self._intact &= target.verify().intact
             self._is_checked = True
@@ -97,13 +98,14 @@ class Comparison:
         hidden = [*results.hidden, *(metric for size in self._sizes for metric in _size_metrics(size))]
         details = {"sizes": [*map(asdict, self._sizes)], **results.details}
         intact = None if self._intact and not self._is_checked else self._intact
-        return replace(results, hidden=hidden, details=details, intact=intact)
+        notes = [*map(_explain_size, self._sizes), *results.notes]
+        return replace(results, notes=notes, hidden=hidden, details=details, intact=intact)
 
     def _add_size(self, summary: SizeSummary) -> None:
         self._sizes.append(summary)
         results = self.results()
         self._stage.keep(results)
-        self._stage.preview(replace(sizes_results(results.details["sizes"]), notes=()).table())
+        self._stage.preview(answer_table([{"curve": results}], summary.nodes).table())
 
     def _measure_curves(self, plan: Plan, target: GroupUnderTest, summary: SizeSummary) -> dict[str, list[CurvePoint]]:
         names = [ETCD] if plan.settings.fsync else []
@@ -121,6 +123,18 @@ def _size_metrics(size: SizeSummary) -> Iterator[Metric]:
         if seconds is not None:
             yield percentile_metric(f"sizes.{size.nodes}.{name}", seconds, percentile, size.puts)
     yield rate_metric(f"sizes.{size.nodes}.peak", size.peak, is_lower_bound=size.is_lower_bound)
+    for name, latency in (("read", size.read), ("at_peak", size.at_peak)):
+        if latency is not None:
+            yield percentile_metric(f"sizes.{size.nodes}.{name}.p50", latency.p50, 50, latency.count)
+            yield percentile_metric(f"sizes.{size.nodes}.{name}.p99", latency.p99, 99, latency.count)
+
+
+def _explain_size(size: SizeSummary) -> str:
+    beside = ", the caller's machine" * size.leader_is_with_client
+    waits = {"quorum round trip": size.quorum_round_trip, "sync": size.sync}
+    parts = [f"peak limited by {size.limit}", f"leader on {size.leader}{beside}"]
+    parts += [f"{name} {format_duration(seconds)}" for name, seconds in waits.items() if seconds is not None]
+    return f"{counted(size.nodes, 'node')}: {'; '.join(parts)}"
 
 
 def _expected_seconds_per_size(plan: Plan) -> float:
@@ -128,7 +142,7 @@ def _expected_seconds_per_size(plan: Plan) -> float:
     systems = 2 if plan.settings.fsync else 1
     points = systems * (1 if plan.rate else USUAL_POINTS)
     rounds = 0 if plan.rate else USUAL_PEAK_ROUNDS
-    loads = plan.seconds * (MIN_LATENCY_FRACTION + rounds * ROUND_FRACTION) + points * _seconds_per_point(plan)
+    loads = plan.seconds * (2 * MIN_LATENCY_FRACTION + rounds * ROUND_FRACTION) + points * _seconds_per_point(plan)
     setup = USUAL_SETUP_SECONDS + USUAL_SECONDS_PER_RECORD * plan.record_count
     return setup + loads + plan.warmup * (1 + rounds + points)
 

@@ -17,6 +17,8 @@ from rayraft.bench.load.limits import PeakRound, needs_more_callers
 from rayraft.bench.load.usage import Usage, read_counters
 from rayraft.bench.plan import GroupUnderTest, Plan
 from rayraft.bench.progress import ProgressDisplay
+from rayraft.bench.report.histogram import Histogram
+from rayraft.bench.report.metrics import Latency
 from rayraft.bench.sections.processes import LoadGeneratorActor, prepare_in_processes
 from rayraft.bench.session import REMOTE_TASK_TIMEOUT_SECONDS, node_reports
 from rayraft.ray.machines.placement import Machine, Place
@@ -88,8 +90,8 @@ def _measure_round(target: GroupUnderTest, callers: Sequence[Any]) -> PeakRound:
     if status.steps is not None and later_leader.pid == leader.pid:
         syncing = (status.counters.syncs - status_before.counters.syncs) * status.steps.sync / seconds
     usages = [Usage.between(*pair, seconds) for pair in zip(before, after, strict=True)]
-    rate = sum(map(len, latencies)) / seconds
-    return PeakRound(rate, usages[0], usages[1 : len(nodes)], usages[len(nodes) :], syncing)
+    latency = Latency.of(Histogram.merged(latencies))
+    return PeakRound(latency.count / seconds, usages[0], usages[1 : len(nodes)], usages[len(nodes) :], syncing, latency)
 
 
 def _read_counters(actors: Sequence[Any]) -> Any:

@@ -1,9 +1,10 @@
-"""Measure one row of the comparison of group sizes: one caller's latency, the peak, and what explains them."""
+"""Measure one size in the comparison of group sizes: one caller's latency, the peak, and what explains them."""
 
 import math
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
+from functools import partial
 from statistics import median
 from typing import Any, Final
 
@@ -13,11 +14,11 @@ from rayraft.bench.load.bottleneck import check_errors
 from rayraft.bench.load.caller_processes import timed_put
 from rayraft.bench.load.limits import find_limit
 from rayraft.bench.load.loops import WARM_UP_CALLS
+from rayraft.bench.load.ycsb import key_name
 from rayraft.bench.plan import GroupUnderTest, Plan
 from rayraft.bench.progress import Phase, ProgressDisplay
 from rayraft.bench.report.histogram import Histogram
 from rayraft.bench.report.metrics import Latency
-from rayraft.bench.report.sizes import GIVEN_RATE_LIMIT
 from rayraft.bench.sections.peak import measure_peak
 from rayraft.bench.session import machine_count
 from rayraft.client.trace import Trace
@@ -25,8 +26,9 @@ from rayraft.errors import RayraftError
 from rayraft.lab.stats import clock
 from rayraft.util.text import counted
 
-MIN_PUTS: Final = 200  # twice what a p99 needs
-# One caller runs for this range of fractions of `Plan.seconds`: longer if it needs the time to make `MIN_PUTS`.
+GIVEN_RATE_LIMIT: Final = "the given --rate"
+MIN_CALLS: Final = 200  # twice what a p99 needs
+# One caller runs for this range of fractions of `Plan.seconds`: longer if it needs the time to make `MIN_CALLS`.
 MIN_LATENCY_FRACTION: Final = 0.25
 MAX_LATENCY_FRACTION: Final = 2.0
 
@@ -49,6 +51,8 @@ class SizeSummary:
     is_lower_bound: bool = True
     limit: str = GIVEN_RATE_LIMIT
     rounds: list[dict[str, Any]] = field(default_factory=list)  # the evidence for ``limit``
+    read: Latency | None = None  # of one caller
+    at_peak: Latency | None = None  # of the puts that make up ``peak``
 
 
 def measure_one_caller(plan: Plan, stage: ProgressDisplay, target: GroupUnderTest) -> SizeSummary:
@@ -58,11 +62,13 @@ def measure_one_caller(plan: Plan, stage: ProgressDisplay, target: GroupUnderTes
     machine = next((machine for machine in usable_machines() if machine.is_at(leader.home)), None)
     traces: list[Trace] = []
     with stage.phase(f"{size}: latency of one caller") as phase:
-        traced = replace(target, handle=target.handle.options(trace=traces.append))
-        _put_sequentially(traced, phase, WARM_UP_CALLS, plan.warmup, math.inf)  # also the warm-up
-        shortest = MIN_LATENCY_FRACTION * plan.seconds
-        latency, errors = _put_sequentially(target, phase, MIN_PUTS, shortest, MAX_LATENCY_FRACTION * plan.seconds)
-    check_errors(errors, f"one caller, {size}")
+        traced_put = partial(timed_put, target.handle.options(trace=traces.append), target.verifier)
+        _call_sequentially(traced_put, target.records, phase, WARM_UP_CALLS, plan.warmup, math.inf)  # also the warm-up
+        duration = MIN_LATENCY_FRACTION * plan.seconds, MAX_LATENCY_FRACTION * plan.seconds
+        put = partial(timed_put, target.handle, target.verifier)
+        latency, errors = _call_sequentially(put, target.records, phase, MIN_CALLS, *duration)
+        read, read_errors = _call_sequentially(partial(_timed_get, target), target.records, phase, MIN_CALLS, *duration)
+    check_errors(errors + read_errors, f"one caller, {size}")
     return SizeSummary(
         nodes=plan.nodes,
         machines=machine_count(target.handle),
@@ -75,6 +81,7 @@ def measure_one_caller(plan: Plan, stage: ProgressDisplay, target: GroupUnderTes
         leader_is_with_client=machine is not None and machine.name == client_machine(),
         quorum_round_trip=_median_span(trace.follower.link for trace in traces if trace.follower),
         sync=_median_span(trace.sync for trace in traces if plan.settings.fsync),
+        read=read,
     )
 
 
@@ -100,23 +107,32 @@ def add_peak(
     leader, _ = target.handle.cluster.leader_report()
     if (machine := leader.home.value or leader.host) != summary.leader:
         summary = replace(summary, leader=f"{summary.leader}, then {machine}")
-    peak = max(one.rate for one in rounds)
-    summary = replace(summary, peak=peak, limit=limit.words, is_lower_bound=limit.is_lower_bound, rounds=evidence)
+    best = max(rounds, key=lambda one: one.rate)
+    summary = replace(summary, peak=best.rate, at_peak=best.latency, rounds=evidence)
+    summary = replace(summary, limit=limit.words, is_lower_bound=limit.is_lower_bound)
     return summary, intact and is_peak_intact
 
 
-def _put_sequentially(
-    target: GroupUnderTest, phase: Phase, puts: int, shortest: float, longest: float
+def _timed_get(target: GroupUnderTest, key: int) -> float:
+    begin = clock()
+    value = target.handle.get(key_name(key))
+    latency = clock() - begin
+    target.verifier.record_read(key, value, begin)
+    return latency
+
+
+def _call_sequentially(
+    timed_call: Callable[[int], float], records: int, phase: Phase, calls: int, shortest: float, longest: float
 ) -> tuple[Latency, Counter[str]]:
-    """Make at least ``puts`` puts, but run for between ``shortest`` and ``longest`` seconds."""
+    """Make at least ``calls`` calls, each with the next key, but run for ``shortest`` to ``longest`` seconds."""
     latencies = Histogram()
     errors = Counter[str]()
     begin = clock()
     sent = 0
     elapsed = 0.0
-    while elapsed < shortest or (sent < puts and elapsed < longest):
+    while elapsed < shortest or (sent < calls and elapsed < longest):
         try:
-            latencies.add(timed_put(target.handle, target.verifier, sent % target.records))
+            latencies.add(timed_call(sent % records))
         except RayraftError as error:
             errors[type(error).__name__] += 1
         sent += 1

@@ -14,6 +14,7 @@ from typer.core import TyperCommand, TyperGroup
 from rayraft.bench.emulated import emulated_machines, measured_round_trips, run_on_first_machine
 from rayraft.bench.outputs import expand_path
 from rayraft.bench.plan import PLAN_FIELDS_BY_OPTION, Plan, option_flag
+from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.quick import QUICK_KEYS, QUICK_SECTIONS, quick_options
 from rayraft.bench.report.compare import compare, min_repeats
 from rayraft.bench.report.report import Report, without_options
@@ -40,7 +41,7 @@ from rayraft.cli.common import (
 )
 from rayraft.cli.lab.demo import DataDirOption, KeepDataFlag, OptionalClusterAddressOption
 from rayraft.cli.lab.repeated_options import combine_repeats, typed_values
-from rayraft.util.console import make_console
+from rayraft.util.console import TextConsole, make_console
 
 # What --help shows. --help-all and the CLI reference show everything.
 MAIN_SECTIONS: Final = (
@@ -49,14 +50,15 @@ MAIN_SECTIONS: Final = (
 )
 MAIN_OPTIONS: Final = (
     *("only", "nodes", "seconds", "repeats", "address", "data_dir"),
-    *("rate", "value_size", "processes", "workload", "properties", "json_file", "html", "help_all"),
+    *("rate", "value_size", "processes", "workload", "properties", "json_file", "html"),
+    *("markdown", "verbose", "help_all"),
 )
 # The panels of --help-all by task, in order, each with its options. The remaining options tune single sections.
 HELP_PANELS: Final = {
     "Options": ("help_all",),  # the panel that has --help
     "Choose what to measure": ("only", "nodes", "seconds", "repeats", "warmup"),
     "Choose where to run": ("address", "machines", "delay_ms", "jitter_ms", "cores", "data_dir", "keep"),
-    "Save the results": ("html", "json_file", "csv_file", "hdr"),
+    "Save the results": ("html", "markdown", "json_file", "csv_file", "hdr", "verbose"),
     "Shape the load": ("rate", "value_size", "records", "callers", "outstanding", "batch", "in_flight", "seed"),
     "Run YCSB workloads": ("workload", "properties", "clients"),
     "Compare with etcd or other settings": ("etcd", "fsync", "links"),
@@ -97,7 +99,7 @@ def _help_text(*about_sections: str) -> str:
         "  rayraft bench --nodes 3,5,7 --html out   # plot latency against throughput\n"
         "  rayraft bench --only peers               # compare with etcd\n"
         "  rayraft bench --address HEAD:6379        # run on your Ray cluster",
-        "Each section measures one thing and prints a table. Choose sections with --only:",
+        "Each section measures one thing, and one table sums them up. Choose sections with --only:",
         *about_sections,
     ]
     return build_help("\n\n".join(paragraphs), RUN_EXIT_CODES)
@@ -234,6 +236,12 @@ def measure(
             "install 'rayraft\\[plot]'`.",
         ),
     ] = None,
+    markdown: Annotated[
+        Path | None, option("FILE", "Also write the main table and its conditions to this Markdown file.")
+    ] = None,
+    verbose: Annotated[
+        bool, flag("--verbose", help="Also print the table of every section, with baselines, ratios and footnotes.")
+    ] = False,
     csv_file: Annotated[
         Path | None, option("FILE", "Also write every number in the tables to this CSV file.", "--csv")
     ] = None,
@@ -303,6 +311,8 @@ def _typed_flag(name: str) -> str:
 
 
 def _run(options: Mapping[str, Any], *, quick: bool = False) -> None:
+    options = {**options}
+    verbose = options.pop("verbose", False)
     request = parse_request((), options, _typed_flag, quick=quick)
     outputs, address, names = request.outputs, request.address, [*request.sections]
     outputs.refuse_if_lost_with_job()
@@ -313,12 +323,17 @@ def _run(options: Mapping[str, Any], *, quick: bool = False) -> None:
     if outputs.json is not None and request.repeats < min_repeats():
         typer.echo(
             f"To compare this run with another, `rayraft bench compare` needs {min_repeats()} repeats in each run: "
-            f"add --repeats {min_repeats()}"
+            f"add --repeats {min_repeats()}",
+            err=True,
         )
     report = Report.of(request.plan)
+    console = make_console()
+    stage = ProgressDisplay(TextConsole(stderr=True))  # so that stdout begins with the results
     try:
-        with with_archive_store(request.plan, names, address) as plan, bench_session(address) as console:
-            run_sections(plan, names, console, request.repeats, report, save_draft=outputs.save_draft)
+        with with_archive_store(request.plan, names, address) as plan, bench_session(address, stage):
+            run_sections(
+                plan, names, console, request.repeats, report, stage, save_draft=outputs.save_draft, verbose=verbose
+            )
     except BaseException:
         try:
             outputs.write(report, typer.echo)
