@@ -5,7 +5,6 @@ import enum
 import functools
 import importlib
 import inspect
-import json
 import logging
 import os
 import re
@@ -20,6 +19,7 @@ import typer
 from typer.core import TyperCommand
 
 import rayraft
+from rayraft.cli.json_output import format_json
 from rayraft.cli.stdout import print_data, reserve_stdout
 from rayraft.errors import BadConfiguration, RayraftError
 from rayraft.machine.user_class import unwrap_user_class
@@ -217,13 +217,7 @@ def add_cwd_to_path() -> None:
 
 
 def print_json(value: Any, *, indent: int | None = 2) -> None:
-    """Print ``value`` as strict JSON. Values that JSON lacks, including NaN and infinity, become their `repr`."""
-    try:
-        text = json.dumps(value, indent=indent, default=repr, allow_nan=False)
-    except ValueError:
-        finite = json.loads(json.dumps(value, default=repr), parse_constant=lambda name: repr(float(name)))
-        text = json.dumps(finite, indent=indent)
-    print_data(text)
+    print_data(format_json(value, indent))
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:

@@ -1,22 +1,18 @@
 """Data commands: `get`, `put`, `delete` and `scan` for a KeyValue, and `call` for any object."""
 
 import contextlib
-import dataclasses
 import enum
 import json
-import math
 import os
 import shlex
 import sys
-from collections import deque
-from collections.abc import Iterator, Mapping, Set
+from collections.abc import Iterator
 from typing import Annotated, Any, Final, NoReturn
-
-import msgspec
 
 from rayraft.cli.common import HELP_PANEL_DATA, JsonFlag, add_cwd_to_path, argument, command, echo, fail, flag, option
 from rayraft.cli.connection import Target, connected
 from rayraft.cli.durable_actors import delete_actor
+from rayraft.cli.json_output import format_json
 from rayraft.cli.stdout import print_data
 from rayraft.client.config import check_timeout
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle, group_of
@@ -298,36 +294,3 @@ def format_cell(value: Any) -> str:
     """Format a key or a value without tabs or line breaks."""
     text = value if isinstance(value, str) else repr(value)
     return text if text.isprintable() else repr(text)
-
-
-def format_json(value: Any) -> str:
-    """Format any value as one line of valid JSON. Values that JSON cannot represent fall back to `repr`."""
-    return json.dumps(_to_json_compatible(value, ()))
-
-
-def _to_json_compatible(value: Any, parents: tuple[int, ...]) -> Any:
-    if isinstance(value, float) and not math.isfinite(value):
-        return repr(float(value))
-    if value is None or isinstance(value, str | int | float):
-        return value
-    if id(value) in parents or isinstance(value, type):
-        return repr(value)
-    parents = (*parents, id(value))
-    if isinstance(value, Mapping):
-        return {
-            key if isinstance(key, str) else repr(key): _to_json_compatible(each, parents)
-            for key, each in value.items()
-        }
-    if isinstance(value, list | tuple | Set | deque):
-        return [_to_json_compatible(each, parents) for each in value]
-    if dataclasses.is_dataclass(value):
-        return {
-            field.name: _to_json_compatible(getattr(value, field.name), parents) for field in dataclasses.fields(value)
-        }
-    for converter in ("tolist", "model_dump"):  # numpy, pydantic
-        if callable(convert := getattr(value, converter, None)):
-            return _to_json_compatible(convert(), parents)
-    try:
-        return _to_json_compatible(msgspec.to_builtins(value), parents)  # bytes as base64, times as ISO 8601
-    except TypeError, RecursionError:
-        return repr(value)

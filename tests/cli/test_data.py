@@ -14,7 +14,8 @@ from typer.testing import CliRunner, Result
 
 import rayraft
 from rayraft.cli import app
-from rayraft.cli.data import format_json, parse_json
+from rayraft.cli.data import parse_json
+from rayraft.cli.json_output import format_json
 from tests.coordination.support import solo
 from tests.sharding.support import Diary, spread
 from tests.support import until

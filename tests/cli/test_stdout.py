@@ -107,9 +107,9 @@ def test_command_reserves_stdout_before_it_does_anything(
     assert tuple(capsys.readouterr()) == ("[1]\n", "noise\n")
 
 
-def test_json_has_no_nan_or_infinity(capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_has_base64_for_bytes_and_no_nan_or_infinity(capsys: pytest.CaptureFixture[str]) -> None:
     common.print_json({"loss": [float("nan"), float("-inf"), 0.5], "raw": b"x"})
-    assert json.loads(capsys.readouterr().out) == {"loss": ["nan", "-inf", 0.5], "raw": "b'x'"}
+    assert json.loads(capsys.readouterr().out) == {"loss": ["nan", "-inf", 0.5], "raw": "eA=="}
 
 
 @pytest.mark.long
