@@ -45,12 +45,12 @@ def parse(text: str, name: str = "history") -> ParsedHistory:
         raise BadHistory(f"{name} is empty")
     number, first = lines[0]
     try:
-        if jepsen.LOG_PREFIX.match(first):
-            return ParsedHistory(*jepsen.read_log(lines))
         if re.match(r'\{\s*"', first):
             return _read_native(lines)
         if re.match(r'\s*(?![\[{\s]+")[;#\[({]', text):  # a string at the start of a collection indicates JSON
             return ParsedHistory(*jepsen.read_edn(text))
+        if jepsen.is_log(lines):
+            return ParsedHistory(*jepsen.read_log(lines))
         raise BadHistory(
             "unknown format. Use a Jepsen register log, Jepsen EDN, or JSON Lines with one object per line and the "
             'header {"rayraft_history":1,"model":"register"}',

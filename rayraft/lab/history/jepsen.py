@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Iterator
-from itertools import pairwise
+from itertools import islice, pairwise
 from typing import Any, Final, NamedTuple
 
 from rayraft.errors import BadHistory
@@ -10,9 +10,14 @@ from rayraft.lab.history.edn import Map, Parser, Symbol
 from rayraft.lab.history.models import Model, Register, Text
 from rayraft.lab.history.operations import History, Kind, Recording, format_value
 
-LOG_PREFIX: Final = re.compile(r"INFO\s+jepsen\.util\s+-\s+")
+_EVENT_START: Final = re.compile(r"\d+\s+:|\S+\s+:(?:invoke|ok|fail|info)\s")
+# What precedes the logger's name, such as the time and the thread, depends on the version and on the log's destination.
+_LOGGER: Final = re.compile(rf"jepsen\.(?:util|print)(?::|\s+-)?\s+(?={_EVENT_START.pattern})")
+_UNDATED_PREFIX: Final = re.compile(r"INFO\s+jepsen\.util\s+-")
+_TEST_START: Final = re.compile(r"jepsen\.core\W+Running test")
 
 _PROCESS, _TYPE, _FUNCTION, _KEY, _VALUE = map(Symbol, (":process", ":type", ":f", ":key", ":value"))
+_INVOKE, _INFO = Symbol(":invoke"), Symbol(":info")
 _MISSING: Final = object()
 _COMMON_FUNCTIONS: Final = {"read": Kind.READ, "get": Kind.READ, "write": Kind.WRITE, "put": Kind.WRITE}
 _REGISTER_FUNCTIONS: Final = _COMMON_FUNCTIONS | {"cas": Kind.CAS}
@@ -44,10 +49,23 @@ class _Event(NamedTuple):
     key: Any = _MISSING
 
 
+def is_log(lines: list[tuple[int, str]]) -> bool:
+    return bool(_EVENT_START.match(lines[0][1])) or any(_LOGGER.search(line) for _, line in lines)
+
+
 def read_log(lines: list[tuple[int, str]]) -> tuple[Model, History]:
-    """Read the numbered lines of a register log. Raises BadHistory."""
-    events = [_parse_log_line(number, line) for number, line in lines]
-    return Register(), _pair_events(_client_events(events), Register(), failed_cas_is_result=True)
+    """Read the numbered lines of a register log, which has either only events or also other messages.
+
+    Raises BadHistory.
+    """
+    starts = [number for number, line in lines if _TEST_START.search(line)]
+    if len(starts) > 1:  # each test starts with empty registers
+        raise BadHistory("a second test starts here: check the jepsen.log of each test by itself", line=starts[1])
+    logged = [(number, line[logger.end() :]) for number, line in lines if (logger := _LOGGER.search(line))]
+    events = [_parse_log_event(number, fields) for number, fields in logged or lines]
+    # Only in the earliest logs, which Porcupine's histories come from, does :fail mean that the comparison failed.
+    is_undated = any(_UNDATED_PREFIX.match(line) for _, line in lines)
+    return Register(), _pair_events(_client_events(events), Register(), failed_cas_is_result=is_undated)
 
 
 def read_edn(text: str) -> tuple[Model, History]:
@@ -57,17 +75,25 @@ def read_edn(text: str) -> tuple[Model, History]:
     return model, _pair_events(events, model, failed_cas_is_result=False)
 
 
-def _parse_log_line(number: int, line: str) -> _Event:
-    if (prefix := LOG_PREFIX.match(line)) is None:
-        raise BadHistory(f"not a Jepsen log line: {line!r}", line=number)
-    fields = line[prefix.end() :]
+def _parse_log_event(number: int, fields: str) -> _Event:
+    """Parse a process, a type, a function and a value. In a completion, an error may follow as free text."""
     try:
-        values = list(Parser(fields).values())
+        remaining = Parser(fields).values()
+        values = list(islice(remaining, 3))
+        if values[1:2] == [_INFO]:  # its value is never used, and that of a nemesis need not be EDN
+            values.append(_MISSING)
+        elif values[1:2] == [_INVOKE]:
+            values.extend(remaining)
+        else:
+            values.extend(islice(remaining, 1))
     except ValueError as error:
         raise BadHistory(f"cannot parse {fields!r}: {error}", line=number) from error
     if len(values) != 4:
         raise BadHistory(f"expected a process, a type, a function and a value, not {fields!r}", line=number)
-    return _make_event(number, *values)
+    event = _make_event(number, *values)
+    if event.type == "fail" and fields.partition("]")[2].strip("] "):  # after an error, a cas has compared nothing
+        return event._replace(value=_MISSING)
+    return event
 
 
 def _parse_edn_events(text: str) -> Iterator[_Event]:

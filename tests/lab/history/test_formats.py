@@ -143,7 +143,8 @@ A = ':process 0, :type :invoke, :f :append, :key "0", :value "x"'
         (jepsen("0 :invoke :cas 1 2]"), 1, "cannot parse"),
         (jepsen("0 :invoke :read"), 1, "a process, a type, a function and a value"),
         (jepsen("0 :invoke :write 3x"), 1, "cannot parse"),
-        (jepsen("0 :invoke :read nil") + "and so on", 2, "not a Jepsen log line"),
+        ("0 :invoke :read nil\nand so on", 2, "a process, a type, a function and a value"),
+        (2 * ("INFO  jepsen.core - Running test:\n" + jepsen("0 :invoke :read nil")), 3, "a second test starts"),
         (
             jepsen("0 :invoke :write 1", "0 :info :write :timed-out", "0 :invoke :read nil"),
             3,

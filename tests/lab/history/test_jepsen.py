@@ -89,6 +89,47 @@ def test_key_value_tuples_are_checked_as_independent_registers(result: str, expe
     assert verdict(text) == f"{expected} (4 operations, 2 keys)"
 
 
+LOG_PREFIXES = {
+    "console": "INFO [2031-02-03 04:05:06,789] jepsen worker 0 - jepsen.{} ",
+    "file": "2031-02-03 04:05:06,789{{GMT}}\tINFO\t[jepsen worker 0] jepsen.{}: ",
+    "container": "control | INFO [2031-02-03 04:05:06,789] jepsen worker 0 - jepsen.{} ",
+    "undated": "INFO  jepsen.{} - ",
+}
+LOGGED_EVENTS = [
+    "0\t:invoke\t:write\t[7 3]",
+    "0\t:ok\t:write\t[7 3]",
+    ':nemesis\t:info\t:start\tCut off {"n1" 2nd',
+    "1\t:invoke\t:cas\t[7 [3 4]]",
+    "1\t:fail\t:cas\t[7 [3 4]]\t[:no-leader 1st]",
+    "2\t:invoke\t:write\t[7 5]",
+    '2\t:info\t:write\t[7 5]\tindeterminate: "read timed out',
+    "1\t:invoke\t:read\t[7 nil]",
+]
+
+
+@pytest.mark.parametrize("prefix", LOG_PREFIXES.values(), ids=LOG_PREFIXES)
+@pytest.mark.parametrize("logger", ["util", "print"])
+@pytest.mark.parametrize(("result", "expected"), [(3, "yes"), (4, "no"), (5, "yes")])
+def test_whole_log_of_a_test_is_read_with_any_prefix(prefix: str, logger: str, result: int, expected: str) -> None:
+    lines = [prefix.format("core") + "Running test:", ' {:name "store"}', prefix.format("util") + "Waiting for n1"]
+    lines += [prefix.format(logger) + event for event in (*LOGGED_EVENTS, f"1\t:ok\t:read\t[7 {result}]")]
+    lines += [prefix.format("core") + "{:last-op", " :type :ok :f :read}"]
+    assert verdict("\r\n".join(lines)) == f"{expected} (3 operations, 1 keys)"
+
+
+@pytest.mark.parametrize("separator", ["\t", "    "])
+@pytest.mark.parametrize(("result", "expected"), [(3, "yes"), (4, "no")])
+def test_events_without_a_prefix_are_read(separator: str, result: int, expected: str) -> None:
+    text = "\n".join([*LOGGED_EVENTS, f"1\t:ok\t:read\t[7 {result}]"])
+    assert verdict(text.replace("\t", separator)) == f"{expected} (3 operations, 1 keys)"
+
+
+@pytest.mark.parametrize(("prefix", "expected"), [("console", "yes"), ("undated", "no")])
+def test_failed_cas_is_a_failed_comparison_only_in_an_undated_log(prefix: str, expected: str) -> None:
+    lines = ("0 :invoke :write 3", "0 :ok :write 3", "0 :invoke :cas [3 4]", "0 :fail :cas [3 4]")
+    assert verdict("\n".join(LOG_PREFIXES[prefix].format("util") + line for line in lines)).startswith(expected)
+
+
 def test_register_whose_values_are_pairs_is_checked_as_one_key() -> None:
     writes = ("0 invoke write [1 3]", "0 ok write [1 3]", "0 invoke write [2 4]", "0 ok write [2 4]")
     assert verdict(edn(*writes, "0 invoke read nil", "0 ok read [1 3]")) == "no (3 operations, 1 keys)"
