@@ -23,7 +23,8 @@ GONE: Final = "this job has since been retried or dropped, or has failed again. 
 def failed_job_fields(handle: Handle) -> dict[str, Any]:
     """Return the rows of the failed jobs, and the places that have more of them."""
     listing = handle.sealed_failures("", MAX_FAILED_JOBS + 1, False)
-    rows, omitted = [], []
+    rows: list[dict[str, Any]] = []
+    omitted = []
     for place, jobs in listing.items():
         room = min(MAX_FAILED_JOBS, MAX_ITEMS_PER_LIST - len(rows))
         rows += [_row(place, key, Failure(*fields)) for key, *fields in jobs[:room]]
