@@ -365,7 +365,8 @@ def histories(tmp_path: Path) -> dict[str, str]:
     crowd = [f"INFO  jepsen.util - {client} :invoke :write {client // 2}" for client in range(20)]
     crowd += [f"INFO  jepsen.util - {client} :ok :write {client // 2}" for client in range(20)]
     crowd += ["INFO  jepsen.util - 0 :invoke :read nil", "INFO  jepsen.util - 0 :ok :read 99"]
-    texts = {"good": JEPSEN, "bad": STRINGS, "crowd": "\n".join(crowd), "broken": JEPSEN + "and so on"}
+    broken = JEPSEN + "INFO  jepsen.util - 0 :invoke :write"
+    texts = {"good": JEPSEN, "bad": STRINGS, "crowd": "\n".join(crowd), "broken": broken}
     for name, text in texts.items():
         (tmp_path / name).write_text(text)
     return {name: str(tmp_path / name) for name in texts}
@@ -397,7 +398,7 @@ def test_check_history_reports_an_unreadable_file_and_checks_the_rest(
 ) -> None:
     result = invoke("check-history", histories["broken"], histories["good"])
     assert result.exit_code == 2
-    assert "error: broken, line 5: not a Jepsen log line: 'and so on'" in result.output
+    assert "error: broken, line 5: expected a process, a type, a function and a value" in result.output
     assert "linearizable: yes" in result.output  # the others are checked all the same
     assert invoke("check-history", histories["broken"], histories["bad"]).exit_code == 1
     assert invoke("check-history", str(tmp_path / "absent")).exit_code == 2
