@@ -50,13 +50,14 @@ class PooledClientProvider(ClientProvider):
         self.owner = owner
         self.client(0.0)
 
-    def closer(self) -> Callable[[], None]:
-        """Return a function that fails this handle's calls at once, even after the handle is dropped."""
-        client = self.client(0.0)[0]
-        return partial(_leave, client, self.owner, client.close, lambda: None)
+    def closer(self) -> Callable[[BaseException], None]:
+        """Return a function that fails this handle's calls with a given error, even after the handle is dropped."""
+        client, owner = self.client(0.0)[0], self.owner
+        return lambda error: _leave(client, owner, error, partial(client.close, error), lambda: None)
 
     def _disconnect(self, client: Client, release_all: Callable[[], None] | None) -> None:
-        _leave(client, self.owner, partial(super()._disconnect, client, release_all), release_all or (lambda: None))
+        close = partial(super()._disconnect, client, release_all)
+        _leave(client, self.owner, ClientClosed(CLOSED_MESSAGE), close, release_all or (lambda: None))
 
 
 def _join(key: Hashable, create: Callable[[], Client], owner: CallOwner, timeout_s: float) -> tuple[Client, KeepAlive]:
@@ -72,10 +73,12 @@ def _join(key: Hashable, create: Callable[[], Client], owner: CallOwner, timeout
         return client, OwnerKeepAlive(client, owner)
 
 
-def _leave(client: Client, owner: CallOwner, close: Callable[[], None], release_all: Callable[[], None]) -> None:
+def _leave(
+    client: Client, owner: CallOwner, error: BaseException, close: Callable[[], None], release_all: Callable[[], None]
+) -> None:
     """Call ``close`` if no other handle needs the client. Otherwise fail the owner's calls and ``release_all``."""
     if client.lock._is_owned() and is_in_finalizer():  # type: ignore[attr-defined]
-        client.thread.call_unlocked(_leave, client, owner, close, release_all)
+        client.thread.call_unlocked(_leave, client, owner, error, close, release_all)
         return
     with client.lock:
         client.owners.discard(owner)
@@ -85,7 +88,7 @@ def _leave(client: Client, owner: CallOwner, close: Callable[[], None], release_
             client.has_had_several_owners
             and any(packet.must_deliver for each in clients for packet in each.backlog.packets())
         )
-        owner.error = error = ClientClosed(CLOSED_MESSAGE)
+        owner.error = error
         failures = [fail for each in clients for fail in each.take_calls_of(owner)] if is_needed else []
     if not is_needed:
         close()

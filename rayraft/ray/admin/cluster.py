@@ -23,6 +23,7 @@ from rayraft.errors import (
     ArchiveFenced,
     ArchiveUnavailable,
     BadConfiguration,
+    ClientClosed,
     GroupExists,
     NoQuorum,
     NoSuchGroup,
@@ -152,7 +153,7 @@ class Cluster(GroupActors):
         self.found: Found | None = None  # the result of `rayraft.start`; None after `connect`
         self.commands = self.queries = frozenset[str]()
         self.sealed: SealedArguments = {}
-        self._client_closers: list[Callable[[], None]] = []
+        self._client_closers: list[Callable[[BaseException], None]] = []
 
     def __repr__(self) -> str:
         return f"<rayraft cluster of {self._name!r}>"
@@ -548,9 +549,13 @@ class Cluster(GroupActors):
             "that no other client is starting or reconfiguring the group, then try again"
         )
 
-    def _close_clients(self) -> None:
+    def _close_clients(self, reason: str = "shut down") -> None:
+        message = (
+            f"this handle was closed because {self._display_name!r} was {reason}. Call rayraft.start again, and use "
+            "the handle that it returns"
+        )
         for close in self._client_closers:
-            close()
+            close(ClientClosed(message))
         for name in {self._name, self._display_name}:
             close_shared_clients(name, self._cluster_id)
 

@@ -140,8 +140,10 @@ class ObjectCluster(Cluster):
     def destroy(self, *args: Any, **kwargs: Any) -> None:
         try:
             self._all_shards().destroy(*args, **kwargs)
-        finally:
+        except BaseException:
             self._close_clients()
+            raise
+        self._close_clients("destroyed")
 
 
 Cluster._object_cluster_class = ObjectCluster

@@ -55,6 +55,15 @@ def test_closing_a_handle_fails_only_its_calls_in_a_shared_request(is_sent: bool
         assert s.client.closed
 
 
+def test_handle_that_its_cluster_has_closed_says_why() -> None:
+    with scenario_in_session() as s:
+        handles = two_handles(s)
+        for handle, close in [(each, provider_of(each).closer()) for each in handles]:  # the last closes the client
+            close(ClientClosed("it was destroyed"))
+            with pytest.raises(ClientClosed, match="it was destroyed"):
+                handle.put("late", 1)
+
+
 def test_closing_a_handle_ends_its_blocking_call_and_its_polls() -> None:
     with ThreadPoolExecutor(1) as pool, scenario_in_session() as s:
         s.endpoints.poll = lambda *_: None  # type: ignore[attr-defined]
