@@ -188,7 +188,7 @@ def shutdown(
     if as_json:
         print_json({"name": name, "snapshot": has_snapshot})
     else:
-        echo(f"{name} is shut down{'' if has_snapshot else ' without a snapshot'}; its data directories are kept")
+        echo(f"{name} is shut down{'; its data directories are kept' if has_snapshot else ' without a snapshot'}")
 
 
 DataDirOption = Annotated[

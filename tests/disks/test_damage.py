@@ -166,7 +166,9 @@ def test_disk_monitor_detects_a_deleted_file_or_directory(
     with node_on(Order(directory=str(copy))) as node:
         assert node.lifecycle.disk_monitor is not None
         node.lifecycle.disk_monitor.check_disk()
+        assert node.report().error is None
         os.rename(copy / gone, tmp_path / "away")
+        assert isinstance(node.report().error, LostDisk), "a report must not wait for the monitor"
         with pytest.raises(LostDisk, match="deleted or replaced"):
             node.lifecycle.disk_monitor.check_disk()
 

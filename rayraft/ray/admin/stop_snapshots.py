@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from rayraft.errors import NoQuorum, RayraftError, WrongVersion
+from rayraft.errors import LostDisk, NoQuorum, RayraftError, WrongVersion
 from rayraft.machine.calls import warn_once
 from rayraft.raft.quorum import majority
 from rayraft.raft.types import NO_NODE, NodeId
@@ -18,6 +18,7 @@ from rayraft.ray.admin.group import GroupActors, serving_leader
 from rayraft.ray.admin.notices import announce
 from rayraft.ray.dispatch import call_node
 from rayraft.ray.reports import Reports, received_reports, running_replicas
+from rayraft.ray.spec import NodeState
 from rayraft.replica import ReplicaStatus
 from rayraft.replica.snapshots.planned_snapshots import SnapshotProgress
 
@@ -68,7 +69,14 @@ class StopSnapshots:
         for warning in warnings.values():  # a short program may have had no reply since they were found
             warn_once(warning)
         known = [status.divergence.culprit for status in statuses if status.divergence and not status.divergence.over]
-        if problem and known:
+        lost = self._of_members(_nodes_without_data(self._reports, nodes))
+        if lost:
+            log.warning(
+                f"{self._group.name!r} has nodes without their data ({format_node_reasons(lost)}). Without a majority "
+                "of its directories, it cannot start again as it is: use `rayraft recover` if one is left, and "
+                "otherwise restore a backup or an archive"
+            )
+        elif problem and known:
             log.warning(
                 f"a snapshot of {self._group.name!r} was skipped ({problem}), and its replicas have diverged"
                 f"{f' ({max(known, key=len)})' if any(known) else ''}. The next start replays commands, which may "
@@ -81,11 +89,11 @@ class StopSnapshots:
             )
         elif problem:
             log.warning(
-                f"a snapshot of {self._group.name!r} was skipped ({problem}). No data is lost, but commands remain to "
-                "be replayed. Before you upgrade packages, shut the group down while it is healthy, and without "
-                "a timeout"
+                f"a snapshot of {self._group.name!r} was skipped ({problem}). If its data directories are intact, "
+                "the next start replays commands from them. Before you upgrade packages, shut the group down while it "
+                "is healthy, and without a timeout"
             )
-        return not problem
+        return not problem and not lost
 
     def _final_statuses(self) -> list[ReplicaStatus]:
         """Return the statuses, the leader's last. It is asked again, because verifying a snapshot compares states."""
@@ -241,6 +249,17 @@ class StopSnapshots:
         reports = self._group._call_nodes("report", IDLE_SECONDS, lambda some: self._leader in running_replicas(some))
         status = running_replicas(reports).get(self._leader)
         return status.archive.requests if status is not None and status.archive is not None else 0
+
+
+def _nodes_without_data(reports: Reports, nodes: Collection[NodeId] | None) -> dict[NodeId, str]:
+    """Return those of ``nodes``, or of all, whose data is gone, with reasons. A node that is joining has had none."""
+    received = received_reports(reports)
+    is_all_blank = all(report.state is NodeState.BLANK for report in received.values())
+    return {
+        node: f"{report.directory} is missing, empty or replaced"
+        for node, report in received.items()
+        if (nodes is None or node in nodes) and (isinstance(report.error, LostDisk) or is_all_blank)
+    }
 
 
 def _healthy_nodes(reports: Reports) -> set[NodeId]:

@@ -84,7 +84,7 @@ class DiskMonitor:
 
         Raises LostDisk or DamagedLog, and OSError or DiskFailed if the disk cannot be checked right now.
         """
-        self._check_files_exist()
+        self.check_files_exist()
         self._backups.expire()
         self._check_free_space()
         refused = self._loop.run(self._scrub)
@@ -106,7 +106,8 @@ class DiskMonitor:
             self._loop.fail(error)
         return replica.counters.snapshots_refused
 
-    def _check_files_exist(self) -> None:
+    def check_files_exist(self) -> None:
+        """Raise LostDisk if the directory was deleted or replaced, and OSError or DiskFailed if that is unknown."""
         missing = [name for name, inode in self._inodes.items() if _inode(self._directory / name) != inode]
         if not path_exists(self._directory / IDENTITY_FILE):
             missing.append(IDENTITY_FILE)

@@ -5,6 +5,8 @@ import os
 from typing import Any
 
 from rayraft.errors import (
+    DiskFailed,
+    LostDisk,
     RayraftError,
     ReplayRefused,
     StateDiverged,
@@ -50,7 +52,10 @@ def node_report(node: NodeLifecycle, *, gives_up: bool = False) -> NodeReport:
     return NodeReport(
         node_id=node.disk.spec.node_id,
         state=NodeState.FAILED if refused else state,
-        error=node.error or _divergence_error(node.disk.spec.node_id, replica) or node.warning(),
+        error=node.error
+        or _lost_directory_error(node)
+        or _divergence_error(node.disk.spec.node_id, replica)
+        or node.warning(),
         identity=node.disk.identity,
         pid=os.getpid(),
         directory=node.disk.spec.directory,
@@ -91,6 +96,18 @@ def _replica_status(node: NodeLifecycle, gives_up: bool) -> ReplicaStatus | None
             raise
         return None
     return status
+
+
+def _lost_directory_error(node: NodeLifecycle) -> LostDisk | None:
+    """Check the directory now, because the monitor's last check may predate its deletion."""
+    if node.disk_monitor is not None and node.state is NodeState.RUNNING:
+        try:
+            node.disk_monitor.check_files_exist()
+        except LostDisk as error:
+            return error.with_traceback(None)
+        except OSError, DiskFailed:  # the next write reports a failing disk
+            pass
+    return None
 
 
 def _provenance(node: NodeLifecycle) -> Provenance:

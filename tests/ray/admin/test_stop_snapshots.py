@@ -7,6 +7,7 @@ from typing import Any, cast
 import pytest
 
 import rayraft
+from rayraft.errors import LostDisk
 from rayraft.machine.calls import warn_once
 from rayraft.raft.types import Configuration, EntryKind, NodeId
 from rayraft.ray.admin import stop_snapshots
@@ -39,6 +40,7 @@ class Operated(Group):
         super().__init__(Ticking, digest_entries=1000)
         self.caller = Caller(self, self.elect())
         self.limit = LIMIT
+        self.errors: dict[NodeId, LostDisk] = {}
         self.membership = Configuration(voters=self.nodes)
         self.meanwhile: Callable[[], object] = lambda: None
         write(self, self.caller, 2)
@@ -49,7 +51,9 @@ class Operated(Group):
 
     def _call_nodes(self, *_: Any) -> dict[NodeId, NodeReport]:
         return {
-            node: NodeReport(node, NodeState.RUNNING, None, None, 0, "", {}, "", 0, 0, replica.status())
+            node: NodeReport(
+                node, NodeState.RUNNING, self.errors.get(node), None, 0, f"n{node}", {}, "", 0, 0, replica.status()
+            )
             for node, replica in self.replicas.items()
         }
 
@@ -128,6 +132,24 @@ def test_stop_warns_of_replicas_that_differ(group: Operated, caplog: pytest.LogC
     group.caller.run(group.elect(), "locate")
     group.take()
     assert "differs from what callers were told" in caplog.text
+    assert "No data is lost" not in caplog.text
+
+
+@pytest.mark.parametrize(("stopping", "is_taken"), [(None, False), ([2], False), ([1], True)])
+def test_stop_warns_of_a_deleted_directory(
+    group: Operated, stopping: list[NodeId] | None, is_taken: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    group.errors[2] = LostDisk("deleted")
+    group.take(stopping)
+    assert group.is_taken == is_taken
+    assert ("node 2: n2 is missing" in caplog.text) != is_taken
+
+
+def test_stop_warns_if_all_nodes_have_restarted_without_data(group: Operated, caplog: pytest.LogCaptureFixture) -> None:
+    blank = NodeReport(1, NodeState.BLANK, None, None, 0, "n1", {}, "", 0, 0, None)
+    group._call_nodes = lambda *_: {1: blank}  # type: ignore[method-assign]
+    group.take()
+    assert "has nodes without their data (node 1: n1 " in caplog.text
     assert "No data is lost" not in caplog.text
 
 

@@ -28,10 +28,10 @@ def watch(tmp_path: Path) -> DiskMonitor:
 
 
 def test_missing_log_file_raises_lost_disk(watch: DiskMonitor, tmp_path: Path) -> None:
-    watch._check_files_exist()
+    watch.check_files_exist()
     (tmp_path / "log" / "rocksdb" / "000004.log").unlink()
     with pytest.raises(LostDisk, match=r"\.log"):
-        watch._check_files_exist()
+        watch.check_files_exist()
 
 
 def test_stale_file_handle_is_not_treated_as_a_lost_disk(watch: DiskMonitor, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -40,7 +40,7 @@ def test_stale_file_handle_is_not_treated_as_a_lost_disk(watch: DiskMonitor, mon
 
     monkeypatch.setattr(disk_monitor.os, "stat", refuse)
     with pytest.raises(OSError, match="Stale file handle"):
-        watch._check_files_exist()
+        watch.check_files_exist()
 
 
 def test_disk_monitor_exits_quietly_if_the_node_stops_during_a_check(

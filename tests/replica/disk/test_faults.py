@@ -164,7 +164,7 @@ def test_flush_that_fills_the_disk_raises_disk_full(tmp_path: Path) -> None:
 
 
 def monitor_of(group: DiskGroup, node: int, patch: pytest.MonkeyPatch) -> disk_monitor.DiskMonitor:
-    patch.setattr(disk_monitor.DiskMonitor, "_check_files_exist", lambda self: None)  # the log is in memory
+    patch.setattr(disk_monitor.DiskMonitor, "check_files_exist", lambda self: None)  # the log is in memory
     loop: Any = SimpleNamespace(
         snapshots=group.stores[node],
         database=group.databases[node],
