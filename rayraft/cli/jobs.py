@@ -16,7 +16,7 @@ from rayraft.cli.common import (
 from rayraft.cli.connection import Target, connected_coordinator
 from rayraft.client.handle import Handle
 from rayraft.client.waiting import wait
-from rayraft.coordination.payloads import list_failures, seal_ids
+from rayraft.coordination.payloads import UnreadableValue, list_failures, seal_ids
 from rayraft.coordination.tasks import Failure
 from rayraft.errors import BadConfiguration
 from rayraft.util.console import format_duration
@@ -69,6 +69,10 @@ def _failure_as_json(failure: Failure) -> dict[str, object]:
     """The key of the backoff is fixed: to `jq`, a missing key is null, which here means dead-lettered."""
     fields = failure._asdict()
     fields["rests"] = fields.pop("backoff")
+    if not isinstance(failure.id, int | float | tuple | None):
+        fields["id"] = format_job_id(failure.id)  # as `retry` and `cancel` take it
+    if isinstance(failure.value, UnreadableValue):
+        fields["value"] = repr(failure.value)
     return fields
 
 

@@ -120,6 +120,7 @@ def test_undecodable_part_can_be_listed_and_canceled(processes: Processes, monke
     assert [part.key for part in work if part.done()] == ["second"]
     [failure] = work.failed()
     assert repr(failure.id) in jobs("failed", "coord", "--json").output
+    assert '"value": "<unreadable: ' in jobs("failed", "coord", "--json").output
     assert jobs("cancel", "coord", "progress/parts", repr(failure.id)).output == "progress/parts: 1 dropped\n"
     assert work.retry(failure.id) == 0, "its value is gone"
 
