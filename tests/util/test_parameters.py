@@ -232,9 +232,11 @@ def test_a_timedelta_is_rejected_for_a_setting_that_is_not_a_duration() -> None:
 @pytest.mark.parametrize("cls", SETTINGS)
 def test_init_signature_declared_for_type_checkers_matches_the_dataclass_fields(cls: Any) -> None:
     [constructor] = [node for node in ast.walk(syntax_tree(cls)) if getattr(node, "name", "") == "__init__"]
-    declared = [(each.arg, ast.unparse(each.annotation)) for each in constructor.args.args[1:]]  # type: ignore[attr-defined]
+    parameters = constructor.args.args[1:] + constructor.args.kwonlyargs
+    declared = [(each.arg, ast.unparse(each.annotation)) for each in parameters]
     annotations = get_annotations(cls, format=Format.STRING)
-    fields = [(each.name, annotations[each.name]) for each in dataclasses.fields(cls)]
+    only_stored = "channels"  # keeps its position in pickles, but is no setting
+    fields = [(each.name, annotations[each.name]) for each in dataclasses.fields(cls) if each.name != only_stored]
     assert [(name, text.replace("float | timedelta", "Duration")) for name, text in declared] == [
         (name, text.replace("float", "Duration") if is_duration(name, text) else text) for name, text in fields
     ]

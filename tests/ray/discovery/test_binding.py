@@ -31,13 +31,10 @@ TEMPLATE = NodeSpec("g", 1, "", b"", Settings().replica_config(1))
 class Actor:
     """A node that identifies itself, and records all other calls."""
 
-    def __init__(self, cluster_id: str, *ancestors: str, is_down: bool = False, is_old: bool = False) -> None:
+    def __init__(self, cluster_id: str, *ancestors: str, is_down: bool = False) -> None:
         self.calls: list[str] = []
         self._is_down = is_down
-        self._replies = {
-            "spec": TEMPLATE if is_old else replace(TEMPLATE, cluster_id=cluster_id, ancestors=ancestors),
-            "report": SimpleNamespace(identity=SimpleNamespace(cluster_id=cluster_id, recovered_from="")),
-        }
+        self._replies = {"spec": replace(TEMPLATE, cluster_id=cluster_id, ancestors=ancestors)}
 
     def __getattr__(self, method: str) -> Any:
         reply = Future[Any]()
@@ -89,9 +86,8 @@ def head(monkeypatch: pytest.MonkeyPatch) -> Head:
     return made
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-def test_one_live_node_is_enough_to_verify_the_cluster_id(head: Head, is_old: bool) -> None:
-    nodes = {1: Actor("a", is_down=True), 2: Actor("a", is_old=is_old)}
+def test_one_live_node_is_enough_to_verify_the_cluster_id(head: Head) -> None:
+    nodes = {1: Actor("a", is_down=True), 2: Actor("a")}
     assert Binding("g", "a").check("g", nodes) == nodes
     head.recorded_id = "b"  # a node's reply takes precedence
     with pytest.raises(WrongGroup, match=r"cluster ID b, .* another group, with cluster ID a"):
