@@ -3,6 +3,7 @@
 import io
 import sys
 from collections.abc import Callable
+from importlib import import_module
 from types import SimpleNamespace
 from typing import Any
 
@@ -10,8 +11,10 @@ import cloudpickle
 import pytest
 
 from rayraft.errors import BadCall
+from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.code.classes import load_initial_class
 from rayraft.machine.objects import ObjectMachine
+from rayraft.machine.wire.requests import pack_calls
 from tests.machine.support import ask, run, saved
 
 SCRIPT = """
@@ -192,6 +195,25 @@ def test_results_and_exceptions_use_the_callers_own_classes(script: Script, monk
             assert ask(machine, "last")[1] is driver.Kind.DEPOSIT
             with pytest.raises(driver.Refused, match="closed"):
                 run(machine, "refuse")
+
+
+def test_task_gets_results_and_exceptions_as_the_classes_that_ray_has_delivered(script: Script) -> None:
+    """An earlier task in the same worker may have had none of them, or older ones."""
+    ray_pickle = import_module("ray.cloudpickle")
+    import_module("rayraft.ray.client.values")
+    first = script()
+    entries = (first.Entry(first.Kind.DEPOSIT, 1),)
+    machine = ObjectMachine(*load_initial_class(cloudpickle.dumps((first.Clerk, entries, {}))))
+    result = machine.query(pack_calls([encode_call("last", (), {})]))
+    error = machine.apply(pack_calls([encode_call("refuse", (), {})]))
+    script()
+    assert unwrap_result(*decode_results(result))[0].amount == 1
+    for _ in range(2):
+        driver = script()
+        entry, kind, refused = ray_pickle.loads(ray_pickle.dumps((driver.Entry, driver.Kind, driver.Refused)))
+        assert unwrap_result(*decode_results(result)) == (entry(kind.DEPOSIT, 1), kind.DEPOSIT)
+        with pytest.raises(refused, match="closed"):
+            unwrap_result(*decode_results(error))
 
 
 def test_result_is_not_mapped_to_an_unrelated_class_with_the_same_name(

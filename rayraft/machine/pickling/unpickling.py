@@ -25,10 +25,11 @@ import io
 import pickle
 import re
 import sys
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial, reduce
+from itertools import chain
 from operator import is_
 from typing import Any, BinaryIO, NamedTuple, cast, get_origin
 
@@ -67,6 +68,8 @@ _EMPTY_STREAM = io.BytesIO()
 LOADS_OVERRIDE: ContextVar[Callable[[bytes], Any] | None] = ContextVar("rayraft_own_loads", default=None)
 # What states and calls have referred to in this process. The name is "" for a whole module.
 unpickled_globals: set[ModuleAndName] = set()
+# Functions that list the classes that other picklers have loaded by value, oldest first. Ray has its own cloudpickle.
+delivered_classes: list[Callable[[], list[type]]] = []
 _result_exports: dict[bytes, tuple[Sequence[Any], list[Any]]] = {}  # by prefix, each with its `_bindings_of`
 
 
@@ -252,7 +255,7 @@ def _bindings_of(exports: Sequence[Any]) -> list[Any]:
     """Return what the names of the exported classes refer to, and their attributes, which other results may set."""
     bindings: list[Any] = []
     for cls in (each for each in exports if isinstance(each, type)):
-        bindings += _lookup_in_main_module(cls.__qualname__), _imported_class((cls.__module__, cls.__name__))
+        bindings += _script_class(cls.__qualname__), _imported_class((cls.__module__, cls.__name__))
         bindings += vars(cls).values()
     return bindings
 
@@ -528,7 +531,7 @@ class ResultUnpickler(ClassMappingUnpickler):
         if tracked is not None and (is_original(tracked) or tracked is _lookup_in_main_module(name)):
             return current_class(tracked)
         bound_when_matched, own = self._local_classes.get(class_id, (None, None))
-        is_known = class_id in self._local_classes and bound_when_matched is _lookup_in_main_module(name)
+        is_known = class_id in self._local_classes and bound_when_matched is _script_class(name)
         if is_known and own is not None:
             return current_class(own)
         if (original := original_class(class_id or "")) is not None:
@@ -548,7 +551,7 @@ class ResultUnpickler(ClassMappingUnpickler):
             self._local_classes.clear()
         is_foreign = self.has_foreign_code
         matches = {
-            class_id: (_lookup_in_main_module(made.__name__), _matching_class(made, is_foreign))
+            class_id: (_script_class(made.__name__), _matching_class(made, is_foreign))
             for class_id, made in self._new_classes_by_id.items()
             if id(made) not in self._incomplete
         }
@@ -560,6 +563,17 @@ def _lookup_in_main_module(path: str) -> Any:
     return reduce(lambda owner, name: getattr(owner, name, None), path.split("."), sys.modules.get(MAIN_MODULE))
 
 
+def _script_class(path: str) -> Any:
+    """Return what the script binds to a name. A task has no script, but the classes that Ray has delivered with it."""
+    bound = _lookup_in_main_module(path)
+    return next(_delivered_namesakes(path), None) if bound is None else bound
+
+
+def _delivered_namesakes(name: str) -> Iterator[type]:
+    for list_classes in delivered_classes:
+        yield from (cls for cls in reversed(list_classes()) if isinstance(cls, type) and cls.__name__ == name)
+
+
 def current_class(cls: type, is_foreign: bool = False) -> type:
     """Return the class that the script now binds to the name of ``cls`` if it can load its objects, or else ``cls``."""
     bound = _lookup_in_main_module(cls.__qualname__)
@@ -569,12 +583,13 @@ def current_class(cls: type, is_foreign: bool = False) -> type:
 
 
 def _matching_class(made: type, is_foreign: bool) -> type | None:
-    """Return the script's class for ``made``, or else a class of this process, such as a task's, with its members."""
+    """Return the script's class for ``made``, or else a task's, or another class of this process with its members."""
     if (current := current_class(made, is_foreign)) is not made:
         return current
     others = [cls for cls in cloudpickle_private.tracked_classes() if isinstance(cls, type) and cls is not made]
     namesakes = (cls for cls in others if cls.__qualname__ == made.__qualname__ and _members(cls) == _members(made))
-    return next((cls for cls in namesakes if _can_load(cls, made, is_foreign)), None)
+    candidates = chain(_delivered_namesakes(made.__name__), namesakes)
+    return next((cls for cls in candidates if cls is not made and _can_load(cls, made, is_foreign)), None)
 
 
 def _can_load(cls: type, stored: type, is_foreign: bool) -> bool:

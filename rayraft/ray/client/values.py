@@ -13,6 +13,7 @@ from rayraft.machine.calls import ResultPickler, warn_once
 from rayraft.machine.pickling.arguments import register_foreign_type, reject_argument_type
 from rayraft.machine.pickling.by_value import FUNCTOOLS_REDUCERS
 from rayraft.machine.pickling.external_objects import ForeignClass
+from rayraft.machine.pickling.unpickling import delivered_classes
 from rayraft.ray import private
 
 _OBJECT_REF_ERROR = (
@@ -69,6 +70,7 @@ def register_ray_types() -> None:
     """Register Ray's object types with the call encoder."""
     # Ray itself pickles a script's classes for its workers, such as that of a durable actor.
     private.register_reducers(FUNCTOOLS_REDUCERS)
+    delivered_classes.append(private.classes_pickled_by_value)
     reject_argument_type(ray.ObjectRef, _OBJECT_REF_ERROR)
     reject_argument_type(ray.ObjectRefGenerator, _OBJECT_REF_ERROR)
     ResultPickler.dispatch_table[ray.ObjectRef] = lambda _: (refused_reference, ())
