@@ -70,7 +70,7 @@ class Settings:
     # Set to False to skip every disk sync and measure the cost of durability. A power failure then loses data.
     fsync: bool = True
     # No longer a setting. Stored pickles have a value at this position, and stored source may pass it for ``links``.
-    channels: bool = field(default=True, repr=False)
+    channels: bool = True
     # The niceness of node processes, from -20 (highest priority) to 19. Raising the priority requires root or
     # CAP_SYS_NICE. None keeps the niceness of Ray workers, which is 15.
     niceness: int | None = NICENESS

@@ -32,7 +32,8 @@ INTERNAL_VARIABLES = {
 def defaults(kind: Any) -> dict[str, Any]:
     if issubclass(kind, msgspec.Struct):
         return {field.name: getattr(kind(), field.name) for field in msgspec.structs.fields(kind)}
-    return {field.name: getattr(kind(), field.name) for field in dataclasses.fields(kind) if field.repr}
+    fields = [field for field in dataclasses.fields(kind) if field.name != "channels"]  # only stored data needs it
+    return {field.name: getattr(kind(), field.name) for field in fields}
 
 
 def written(cell: str) -> Any:
