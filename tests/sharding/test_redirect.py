@@ -15,7 +15,7 @@ from rayraft.client.process.provider import ClientProvider
 from rayraft.errors import BadCall, ClientClosed, CommandTimeout, NoSuchGroup
 from rayraft.machine.sharding.routes import slot_for_key
 from rayraft.machine.wire.archived_calls import ENVELOPE_PREFIX, ArchivedCall, envelop
-from rayraft.machine.wire.requests import SHARDED_ONLINE_REPLY, Consistency
+from rayraft.machine.wire.requests import SHARDED_ONLINE_REPLY, Consistency, consistency_of
 from rayraft.sharding.handle import ShardedHandle
 from rayraft.sharding.operations import ShardCommand
 from rayraft.sharding.redirect import redirect_when_sharded
@@ -171,7 +171,7 @@ def test_redirected_queries_remain_lease_reads(diary: Spread, first: str) -> Non
     kv = unaware(diary).options(read="lease")
     seen = record_queries(diary.groups[1])
     assert CALLS[first](kv) == len(PEOPLE)
-    assert {data[0] for data in seen} == {Consistency.LEASE}
+    assert {consistency_of(data) for data in seen} == {Consistency.LEASE}
 
 
 def test_closing_a_pooled_handle_leaves_the_others_open(diary: Spread) -> None:
