@@ -1,4 +1,4 @@
-"""Compare the commands of a user's own class with the calls of a plain Ray actor.
+"""Compare the calls of a user's own class with those of a plain Ray actor.
 
 python benchmarks/own_class.py [--callers N] [--rounds N] [--data-dir DIR] [--address ADDRESS]
 """
@@ -11,7 +11,7 @@ from typing import Annotated, Any, NamedTuple
 import ray
 import typer
 
-from rayraft import Handle, command
+from rayraft import Handle, get, query
 from rayraft.bench.report.metrics import Series, Unit
 from rayraft.bench.session import DataDirSettings, bench_session, temporary_group
 from rayraft.cli.lab.demo import DataDirOption, OptionalClusterAddressOption
@@ -26,23 +26,17 @@ class Records:
     def __init__(self) -> None:
         self.values: dict[int, bytes] = {}
 
-    @command
     def put(self, key: int, value: bytes) -> int:
         self.values[key] = value
         return len(self.values)
+
+    @query
+    def read(self, key: int) -> bytes | None:
+        return self.values.get(key)
 
 
 class DeterministicRecords(Records):
     __rayraft_deterministic__ = True
-
-
-class PlainRecords:
-    def __init__(self) -> None:
-        self.values: dict[int, bytes] = {}
-
-    def put(self, key: int, value: bytes) -> int:
-        self.values[key] = value
-        return len(self.values)
 
 
 class Caller:
@@ -66,10 +60,26 @@ class Caller:
             latencies.append(time.perf_counter() - begun)
         return latencies
 
+    def rate_in_flight(self, position: int, *, alternates: bool) -> float:
+        """Send writes, or writes and reads in turn, before waiting for any. Return the calls per second."""
+        target = self._targets[position]
+        wait = get if isinstance(target, Handle) else ray.get
+        begun = time.perf_counter()
+        pending = []
+        for key in range(KEYS):
+            if alternates and key % 2:
+                pending.append(target.read.remote(key))
+            else:
+                pending.append(target.put.remote(key, VALUE))
+        wait(pending)
+        return KEYS / (time.perf_counter() - begun)
+
 
 class Measurement(NamedTuple):
     latency: float  # the median of one caller, in seconds
     rate: float  # of all callers, per second
+    writes_in_flight: float  # of one caller, per second
+    mixed_in_flight: float
 
 
 def measure(callers: Sequence[Any], position: int) -> Measurement:
@@ -77,7 +87,9 @@ def measure(callers: Sequence[Any], position: int) -> Measurement:
     begun = time.perf_counter()
     together = ray.get([caller.run.remote(position, ROUND_SECONDS) for caller in callers])
     elapsed = time.perf_counter() - begun
-    return Measurement(median(alone), sum(map(len, together)) / elapsed)
+    writes = ray.get(callers[0].rate_in_flight.remote(position, alternates=False))
+    mixed = ray.get(callers[0].rate_in_flight.remote(position, alternates=True))
+    return Measurement(median(alone), sum(map(len, together)) / elapsed, writes, mixed)
 
 
 def main(
@@ -93,7 +105,7 @@ def main(
         temporary_group(disks, Records, nodes=3) as checked,
         temporary_group(disks, DeterministicRecords, nodes=3) as declared,
     ):
-        actor = ray.remote(num_cpus=0)(PlainRecords).remote()
+        actor = ray.remote(num_cpus=0)(Records).remote()
         targets = {"Plain actor": actor, "Your class": checked, "Declared deterministic": declared}
         caller_class: Any = ray.remote(num_cpus=0)(Caller)
         processes = [caller_class.remote([*targets.values()]) for _ in range(callers)]
@@ -101,11 +113,13 @@ def main(
         for position in positions:
             measure(processes, position)  # the warm-up
         results = [[measure(processes, position) for position in positions] for _ in range(rounds)]
-        output = make_table("Blocking writes of 256 bytes", "", "one caller, p50", f"{callers} processes")
-        for position, name in enumerate(targets):
-            latencies = Series(Unit.SECONDS, False, [each[position].latency for each in results])
-            rates = Series(Unit.PER_SECOND, True, [each[position].rate for each in results])
-            output.add_row(name, str(latencies), str(rates))
+        output = make_table("Values of 256 bytes", "", *targets)
+        labels = "one write, p50", f"writes, {callers} processes", "writes in flight", "writes and reads in flight"
+        for field, label in zip(Measurement._fields, labels, strict=True):
+            is_rate = field != "latency"
+            unit = Unit.PER_SECOND if is_rate else Unit.SECONDS
+            figures = ([getattr(each[position], field) for each in results] for position in positions)
+            output.add_row(label, *(str(Series(unit, is_rate, values)) for values in figures))
         console.print(output)
 
 

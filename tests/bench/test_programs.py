@@ -59,8 +59,8 @@ def test_every_writer_needs_a_record(section: str) -> None:
 def test_workers_compares_with_every_peer_and_with_state_on_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = FakeCluster(monkeypatch)
     results = workers(Plan(seconds=6), quiet_stage())
-    figures = "put.rate", "get.rate", "put_alone.p50", "get_alone.p50"
-    ratios = {f"of_{peer}.{figure}" for peer in ("etcd", "valkey", "actor") for figure in figures}
+    figures = "put.rate", "get.rate", "mixed.rate", "put_alone.p50", "get_alone.p50"
+    ratios = {f"of_{peer}.{figure}" for peer in ("etcd", "valkey", "actor", "own_class") for figure in figures}
     assert ratios | {"disk.of_memory.put.rate"} <= named(results).keys()
     assert cluster.loads[-8:] == [("callers", 6, False)] * 8  # a warm-up and three long rounds for each class
     assert {load[1].as_workers for load in cluster.loads if load[0] == "etcd" and not load[1].fill} == {True}
@@ -100,6 +100,15 @@ def test_each_writer_uses_its_own_handle() -> None:
     load = Load(PUT_ONLY_WORKLOAD, 8, ClientStyle.CLOSED, 2, operations=6)
     run_load(shared, load, WriteVerifier(16), writer_handles=separate)
     assert [handle.put.call_count for handle in (shared, *separate)] == [0, 3, 3]
+
+
+def test_caller_mixes_gets_and_puts_in_the_given_share() -> None:
+    store = Mock(wraps=Store(), put=Mock(), get=Mock(return_value=None))
+    caller = Caller(store, range(1, 2), 16, 0)
+    for _ in range(400):
+        caller.run(0, reads=0.25)
+    assert store.get.call_count + store.put.call_count == 400
+    assert 70 < store.get.call_count < 130
 
 
 def test_caller_detects_a_stale_read() -> None:

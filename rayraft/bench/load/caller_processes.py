@@ -57,11 +57,15 @@ class Caller:
         for _ in range(WARM_UP_CALLS):
             self._put()
 
-    def run(self, seconds: float, reads: bool = False) -> tuple[Histogram, Counter[str]]:
-        """Put or get for ``seconds``, and at least once. Return the latencies, and the number of errors by type."""
+    def run(self, seconds: float, reads: float = 0) -> tuple[Histogram, Counter[str]]:
+        """Call for ``seconds``, and at least once. Return the latencies, and the number of errors by type.
+
+        ``reads`` is the share of gets among the calls. The others are puts.
+        """
         latencies, errors, replies = Histogram(), Counter[str](), Counter[int]()
-        call, used, began = self._get if reads else self._put, time.process_time(), clock()
+        used, began = time.process_time(), clock()
         while True:
+            call = self._get if self._random.random() < reads else self._put
             try:
                 latencies.add(call())
                 replies[int(clock() - began)] += 1
@@ -71,7 +75,7 @@ class Caller:
                 self._cpu_seconds, self._replies_by_second = time.process_time() - used, replies
                 return latencies, errors
 
-    def run_by_second(self, seconds: float, reads: bool) -> tuple[Histogram, Counter[str], Counter[int]]:
+    def run_by_second(self, seconds: float, reads: float) -> tuple[Histogram, Counter[str], Counter[int]]:
         """Like `run`, but also return the number of replies in each second."""
         return *self.run(seconds, reads), self._replies_by_second
 
@@ -145,7 +149,7 @@ class CallerProcesses:
         """Return the total CPU time of the callers in the last round."""
         return float(sum(self._call_all("cpu_seconds")))
 
-    def run(self, seconds: float, reads: bool = False) -> CallStats:
+    def run(self, seconds: float, reads: float = 0) -> CallStats:
         """Run one round, timed from the first call to the last reply. The callers start together, as etcd's do."""
         runs = run_actors(self.actors, methodcaller("call", self.store, "run_by_second", seconds, reads))
         latencies, errors, replies = zip(*(run.result for run in runs), strict=True)

@@ -25,6 +25,7 @@ from rayraft.bench.peers.processes import NotInstalled, PeerCluster, wait_until_
 from rayraft.bench.peers.systems import CLIENT_TIMEOUT_SECONDS
 from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
+from rayraft.bench.sections.programs.classes import Dictionary
 from rayraft.bench.session import node_reports
 from rayraft.client.handle import Handle
 from rayraft.raft.quorum import majority
@@ -66,7 +67,7 @@ def _as_remote_method(method: Callable[[Any], Any]) -> Any:
 class PeerStore(NamedTuple):
     """A running store."""
 
-    client: StoreClient
+    client: StoreClient | Handle
     note: str  # its version, and what it does not guarantee
     leader_cpu_seconds: Callable[[], float]
 
@@ -191,25 +192,13 @@ def _version_if_ready(client: ValkeyClient) -> str | None:
 # --- a plain actor ----------------------------------------------------------------------------------------------------
 
 
-class PlainActor:
+class PlainActor(Dictionary):
     """A dictionary in a Ray actor, at a node's CPU priority."""
 
     def __init__(self) -> None:
+        super().__init__()
         set_niceness(NICENESS)
         request_short_time_slices()
-        self._values: dict[str, bytes] = {}
-
-    def put(self, key: str, value: bytes) -> None:
-        self._values[key] = value
-
-    def get(self, key: str) -> bytes | None:
-        return self._values.get(key)
-
-    def put_many(self, items: dict[str, bytes]) -> None:
-        self._values.update(items)
-
-    def get_many(self, keys: list[str]) -> dict[str, bytes | None]:
-        return {key: self._values.get(key) for key in keys}
 
     def cpu_seconds(self) -> float:
         return time.process_time()

@@ -67,7 +67,7 @@ class LoadShape:
     clients: int
     puts_per_call: int = 1
     use_coroutines: bool = False  # use coroutines; only affects rayraft
-    reads: bool = False  # linearizable reads instead of puts
+    reads: float = 0  # the share of linearizable reads among the calls; only etcd takes a fraction
     pause_seconds: float = 0.0  # each caller pauses for a random time of up to this long before a call
     rate: float = 0.0  # puts per second in an open loop over ``clients`` connections; 0 means a closed loop
     use_threads: bool = False  # use one thread per client; only affects rayraft
@@ -96,7 +96,7 @@ class PeerSystem(NamedTuple):
     move_leader: Callable[[str], None] = lambda _: None  # takes the address of a machine
 
     def run_callers(
-        self, plan: Plan, count: int, seconds: float, reads: bool = False, as_workers: bool = False
+        self, plan: Plan, count: int, seconds: float, reads: float = 0, as_workers: bool = False
     ) -> CallStats:
         """Run closed-loop callers, each with its own connection."""
         shape = LoadShape(count, reads=reads, own_connections=True, as_workers=as_workers)
@@ -270,6 +270,8 @@ def run_etcd_load(
         options["ca-file"] = str(ca_file)
     if shape.own_connections:
         options["connections"] = shape.clients
+    if shape.reads:
+        options["reads"] = float(shape.reads)
     if shape.pause_seconds:
         options["pause"] = shape.pause_seconds
     if shape.rate:
@@ -278,7 +280,6 @@ def run_etcd_load(
         *(["nice", "-n", os.environ.get(WORKER_NICENESS_ENV_VAR, str(RAY_DEFAULT_NICENESS))] * shape.as_workers),
         str(build_etcd_client()),
         *(f"-{name}={value}" for name, value in options.items()),
-        *["-reads"] * shape.reads,
         *["-fill"] * shape.fill,
         *["-verify"] * shape.verify,
         *flags,

@@ -94,8 +94,7 @@ type write struct {
 
 type closedLoop struct {
 	clients, batch, size, records int
-	reads                         bool
-	pause, seconds                float64
+	reads, pause, seconds         float64
 	written                       []write // by record; only with -verify
 }
 
@@ -111,7 +110,7 @@ func main() {
 	clients := flag.Int("clients", 1, "number of closed-loop goroutines")
 	connections := flag.Int("connections", 8, "maximum number of gRPC connections")
 	batch := flag.Int("batch", 1, "puts per transaction")
-	reads := flag.Bool("reads", false, "read instead of writing")
+	reads := flag.Float64("reads", 0, "the share of calls that read instead of writing")
 	size := flag.Int("value-size", 256, "value size in bytes")
 	records := flag.Int("records", 10000, "number of keys")
 	seconds := flag.Float64("seconds", 1, "duration in seconds")
@@ -276,7 +275,7 @@ func (l *closedLoop) call(total *result, client *clientv3.Client, index int, rng
 				key = (key + 1) % records
 			}
 			taken[key] = true
-			if l.reads {
+			if rng.Float64() < l.reads {
 				puts = append(puts, clientv3.OpGet(keyName(key)))
 				continue
 			}

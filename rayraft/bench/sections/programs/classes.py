@@ -7,6 +7,27 @@ from typing import Any
 from rayraft.machine.api.decorators import command, query
 
 
+class Dictionary:
+    """What a user would write in place of `KeyValue`."""
+
+    def __init__(self) -> None:
+        self.values: dict[str, bytes] = {}
+
+    def put(self, key: str, value: bytes) -> None:
+        self.values[key] = value
+
+    def put_many(self, items: dict[str, bytes]) -> None:
+        self.values.update(items)
+
+    @query
+    def get(self, key: str) -> bytes | None:
+        return self.values.get(key)
+
+    @query
+    def get_many(self, keys: list[str]) -> dict[str, bytes | None]:
+        return {key: self.values.get(key) for key in keys}
+
+
 class ParameterServer:
     """The sum of the arrays pushed to it."""
 

@@ -20,14 +20,18 @@ from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.report.metrics import count_metric, duration_metric, median_ratio, rate_metric, throughput_ratio
 from rayraft.bench.report.results import Results, Row
 from rayraft.bench.sections.latency import CLOCK_DRIFT
+from rayraft.bench.sections.programs.classes import Dictionary
 from rayraft.bench.session import call_on_node_host
 from rayraft.client.handle import Handle
 from rayraft.lab.cpu import process_cpu_seconds
 from rayraft.machine.keyvalue_disk import DiskKeyValue
 
 MEMORY, DISK = "KeyValue", "DiskKeyValue"
+OWN_CLASS = "own class"
+OWN_CLASS_NOTE = f"rayraft: a KeyValue. {OWN_CLASS}: the actor's class, replicated, with its get marked as a query"
 FOOTNOTES: Final = (
     "callers: the same Python processes for every system but etcd, which has a goroutine and a connection per caller",
+    "mixed calls: each is a get or a put, with equal probability",
     "all servers run at a node's niceness, and all callers at a Ray worker's",
     "lease gets: like Valkey's primary, the leader answers without asking another server. It relies on its clock",
 )
@@ -53,7 +57,9 @@ def _compare_with_peers(
     with (
         start_peers(handle, plan, stage, ETCD, size=plan.nodes) as peers,
         start_stores(handle, plan, stage) as (stores, left_out),
+        plan.start_group(stage, Dictionary) as own,
     ):
+        stores[OWN_CLASS] = PeerStore(own, OWN_CLASS_NOTE, partial(_leader_cpu_seconds, own))
         with stage.phase(f"Loading {plan.record_count:,} records into {' and '.join(stores)}"):
             others = {name: callers.for_store(name, store.client) for name, store in stores.items()}
         systems = {RAYRAFT: partial(_rayraft_round, handle, callers)}
@@ -63,6 +69,11 @@ def _compare_with_peers(
         notes = [*FOOTNOTES, *(store.note for store in stores.values())]
         notes += replace(peers, left_out=peers.left_out | left_out).notes(plan.settings.fsync)
         return paired_results(title, rounds, notes, all(each.is_intact() for each in (callers, *others.values())))
+
+
+def _leader_cpu_seconds(handle: Handle) -> float:
+    leader, _ = handle.cluster.leader_report()
+    return float(call_on_node_host(leader, process_cpu_seconds, leader.pid))
 
 
 def _rayraft_round(handle: Handle, callers: CallerProcesses, seconds: float) -> Figures:
@@ -119,16 +130,18 @@ def _peer_round(peer: PeerSystem, plan: Plan, seconds: float) -> Figures:
 def _finish_round(
     run: Callable[..., CallStats], alone: Callable[..., CallStats], seconds: float, puts: CallStats, leader_cpu: float
 ) -> Figures:
-    """Run the loads that follow a round's ``puts``: the gets of all callers, then the puts and gets of one."""
+    """Run the loads that follow a round's ``puts``: gets and mixed calls of all callers, then puts and gets of one."""
     gets = run(seconds, reads=True)
+    mixed = run(seconds, reads=0.5)
     lone_puts, lone_gets = (alone(min(seconds, SEQUENTIAL_ROUND_SECONDS), reads=reads) for reads in (False, True))
     lone = latency_figures(lone_puts, "put {}, one caller", "put_alone.{}")
     lone |= latency_figures(lone_gets, "get {}, one caller", "get_alone.{}")
     return {
         "puts": rate_metric("put.rate", puts.rate),
         "gets": rate_metric("get.rate", gets.rate),
+        "mixed calls": rate_metric("mixed.rate", mixed.rate),
         **_p50_and_p99(lone),
-        **failed_calls(puts, gets, lone_puts, lone_gets),
+        **failed_calls(puts, gets, mixed, lone_puts, lone_gets),
         "leader CPU per put": duration_metric("leader_cpu", _per(leader_cpu, puts.latency.count)),
     }
 
