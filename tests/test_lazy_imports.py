@@ -181,7 +181,7 @@ def test_a_node_of_a_users_class_and_its_client_load_no_feature(start_group: Cal
     import ray
 
     def loaded_packages() -> set[str]:
-        return {name.split(".")[1] for name in sys.modules if name.startswith("rayraft.")}
+        return {name.split(".")[1] for name in [*sys.modules] if name.startswith("rayraft.")}
 
     class Inspector:
         @rayraft.query
@@ -198,7 +198,8 @@ def test_a_node_of_a_users_class_and_its_client_load_no_feature(start_group: Cal
 
     in_node, in_client, has_server = ray.get(use.remote(start_group(Inspector, "lean", nodes=1)))
     assert "replica" in in_node
-    assert not (in_node | in_client) & FEATURES
+    assert not in_node & FEATURES
+    assert not in_client & FEATURES
     assert not has_server
 
 

@@ -156,6 +156,7 @@ def check_members(group: StoredGroup, found: dict[str, Any]) -> None:
 
 def check_digests(group: StoredGroup, found: dict[str, Any]) -> None:
     # d27a0d8 reported digests of the state with the clients' sessions, later versions of the state alone.
+    # Since 3.0.0, that of a user's class is the linear hash.
     replicas = {  # from b13eb54 on, a witness reports none
         node: replica
         for node, replica in group.replicas.items()
@@ -163,7 +164,8 @@ def check_digests(group: StoredGroup, found: dict[str, Any]) -> None:
     }
     whole = {str(node): replica.machine.digest().hex() for node, replica in replicas.items()}
     state = {str(node): replica.machine.machine.digest().hex() for node, replica in replicas.items()}
-    assert found["digests"] in (whole, state), (
+    linear = {str(node): replica.machine.digests.for_operators().hex() for node, replica in replicas.items()}
+    assert found["digests"] in (whole, state, linear), (
         "the hash of an equal state is another one: logs hold the hashes that nodes have compared, and one that opens "
         "an older log would take itself for wrong"
     )

@@ -104,6 +104,7 @@ NAMES = {
         "WrongVersion",
     ],
     "rayraft.lab.bench.benchmark": ["benchmark"],
+    "rayraft.machine.api.decorators": ["Mark"],
     "rayraft.machine.calls": ["Pickled", "Raised"],
     "rayraft.machine.classes": ["Upgraded"],
     "rayraft.machine.coordination.coordinator": ["Coordinator"],
