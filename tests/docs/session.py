@@ -127,6 +127,7 @@ def _process(words: list[str]) -> tuple[int, str]:
     if words[0] == "rayraft":
         words = [sys.executable, "-m", "rayraft.cli", *words[1:]]
     environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    environment["PYTHONUNBUFFERED"] = "1"  # as in a terminal, what a killed program has printed is not lost
     if ray.is_initialized():
         address = ray.get_runtime_context().gcs_address
         environment |= {"RAY_ADDRESS": address, "RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN_PATH": str(TOKEN)}
