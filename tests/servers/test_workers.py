@@ -80,6 +80,25 @@ def test_graceful_stop_does_not_abort_the_drain_of_a_uwsgi_worker_that_is_alread
     """)
 
 
+def test_pool_that_terminates_an_exiting_worker_does_not_abort_its_drain() -> None:
+    run("""
+        import os, signal, sys
+        from rayraft.client.process.process_exit import ExitStage, call_at_exit
+
+        reading, writing = os.pipe()
+
+        def drain(event):
+            signal.raise_signal(signal.SIGTERM)
+            os.write(writing, b"drained")
+
+        if os.fork() == 0:
+            call_at_exit(ExitStage.DRAIN, drain)
+            os._exit(0)
+        os.close(writing)
+        assert os.read(reading, 100) == b"drained"
+    """)
+
+
 @cases(gevent=("plain", "--worker-class gevent --preload"), recycling=("tls", "--max-requests 1 --preload"))
 def test_gunicorn_workers_lose_no_write_and_get_their_own_replies(deployment: Deployment, options: list[str]) -> None:
     pytest.importorskip("gunicorn")

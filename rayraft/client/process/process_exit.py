@@ -100,6 +100,9 @@ def _wrap_os_exit() -> None:
     def _exit(status: int) -> NoReturn:
         try:
             if status == 0 or _calling_module(1).partition(".")[0] in _WORKER_LIBRARIES:
+                # A pool terminates a worker that has announced its exit, which would cut the drain short.
+                with contextlib.suppress(ValueError):  # only the main thread can do this
+                    signal.signal(signal.SIGTERM, signal.SIG_IGN)
                 run_exit_hooks()
         finally:
             exit_now(status)
