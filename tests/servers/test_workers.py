@@ -107,7 +107,10 @@ def test_gunicorn_workers_lose_no_write_and_get_their_own_replies(deployment: De
     check_web_server(deployment, sys.executable, "-m", "gunicorn", "application:wsgi", "-w2", *options, "--bind")
 
 
-@cases(recycling=("plain", "--max-tasks-per-child 1"))
+@cases(
+    recycling=("plain", "--max-tasks-per-child 1"),
+    killed=("plain", "--max-tasks-per-child 1 --include abrupt_exit"),
+)
 def test_celery_workers_lose_no_write_and_get_their_own_replies(
     deployment: Deployment, tmp_path: Path, options: list[str]
 ) -> None:
@@ -126,8 +129,13 @@ def test_celery_workers_lose_no_write_and_get_their_own_replies(
             for message in [*outbox.iterdir()]:  # the worker must not see a file that is still being written
                 message.rename(queue / message.name)
 
+        def stop() -> None:
+            """With this broker, Celery's shutdown kills the workers that it has respawned, even during a task."""
+            until(deployment.workers_have_exited, "the workers to finish their tasks")
+            worker.terminate()
+
         with deployment.running(sys.executable, *command.split(), *options) as worker:
-            deployment.check(submit, worker.terminate)
+            deployment.check(submit, stop)
 
 
 @cases(pool=("plain", "pool fork"), executor=("plain", "executor forkserver"))
