@@ -5,7 +5,7 @@ own-class:
   command: python benchmarks/own_class.py
 
 workers:
-  table: "Compared with etcd; a plain actor"
+  table: "Compared with a plain actor, etcd and Valkey"
   command: rayraft bench --only workers --seconds 3 --repeats 3
 
 durable:

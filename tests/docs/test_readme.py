@@ -6,8 +6,14 @@ import pytest
 
 from tests.docs.pages import ROOT, rows
 
-COLUMNS = ("put_alone.p50", "get_alone.p50", "put.rate", "get.rate")
-SYSTEMS = {"rayraft": "rayraft", "Plain actor": "actor", "Valkey": "valkey", "etcd": "etcd"}
+COLUMNS = ("put_alone.p50", "get_alone.p50", "put.rate", "get.rate", "mixed.rate")
+SYSTEMS = {
+    "Your class": "own_class",
+    "Built-in `KeyValue`": "rayraft",
+    "Plain actor": "actor",
+    "Valkey": "valkey",
+    "etcd": "etcd",
+}
 
 
 def stored(run: str, metric: str) -> float:
