@@ -196,6 +196,7 @@ def test_a_node_of_a_users_class_and_its_client_load_no_feature(start_group: Cal
         handle.touch()
         return handle.packages(), loaded_packages(), "rocksdict" in sys.modules
 
+    start_group(rayraft.KeyValue, "unrelated", shards=2, nodes=1)  # a lookup of its host would load the server
     in_node, in_client, has_server = ray.get(use.remote(start_group(Inspector, "lean", nodes=1)))
     assert "replica" in in_node
     assert not in_node & FEATURES

@@ -187,7 +187,16 @@ class Groups(dict[str, list[NodeId]]):
 
 def list_groups() -> Groups:
     """Return the groups in this Ray cluster, with their node IDs."""
-    names = actor_names()
+    return _groups_among(actor_names())
+
+
+def _groups_of_object(group: str) -> Groups:
+    """Like `list_groups` for one object, which neither waits for the hosts of others nor loads their code."""
+    name = object_name_of(group)
+    return _groups_among([each for each in actor_names() if each.startswith((f"{name}:", f"{name}#"))])
+
+
+def _groups_among(names: list[str]) -> Groups:
     parts = [name.rpartition(":") for name in names]
     return Groups(
         {(group, int(node)) for group, _, node in parts if node.isdecimal()}, _find_hosted_nodes(names), names
@@ -219,18 +228,19 @@ def _find_hosted_nodes(names: Iterable[str]) -> dict[NodeKey, HostAndVitals]:
 @honors_deadline
 def find_nodes(group: str, groups: Groups | None = None) -> dict[NodeId, Any]:
     """Return a group's node actors. ``groups`` is a recent result of `list_groups`. Raises NoSuchGroup."""
-    groups = list_groups() if groups is None else groups
+    own = _groups_of_object(group) if groups is None else groups
     nodes: dict[NodeId, Any] = {}
-    for node in groups.get(group, ()):
-        if (host := groups.host(group, node)) is not None:
+    for node in own.get(group, ()):
+        if (host := own.host(group, node)) is not None:
             nodes[node] = HostedNode(host, group, node)
             continue
         with contextlib.suppress(ValueError):  # it exited after the names were listed
             nodes[node] = node_handle(group, node)
-    if not nodes and shard_name(group, 0) in groups:
+    if not nodes and shard_name(group, 0) in own:
         raise several_shards_error(group)
     if not nodes:
-        known = ", ".join(name for name in groups if name != group) or "none"
+        running = list_groups() if groups is None else groups
+        known = ", ".join(name for name in running if name != group) or "none"
         raise NoSuchGroup(
             f"no group {group!r} is running in this Ray cluster (running: {known}). Start it with "
             "rayraft.start(...), using its existing data directory if it has one. If it is running in another Ray "
