@@ -158,7 +158,9 @@ def _check_same_group(cluster: Cluster, reports: Mapping[NodeId, NodeReport], op
             )
     whole = object_name_of(cluster.name)  # changing only one shard is never the fix
     is_first = not is_shard(cluster.name) or shard_number_of(cluster.name) == 0  # the others may have any size
-    if is_first and options.nodes not in (count := len(cluster.nodes), len(voters)):
+    count = len(cluster.nodes)
+    # Only the initial voters know the initial size, and they may all be down or replaced.
+    if is_first and voters and options.nodes not in (count, len(voters)):
         resize = f" resize it with rayraft.connect({whole!r}).cluster.scale({options.nodes}),"
         raise GroupExists(
             f"group {whole!r} is already running with {count} nodes, not {options.nodes}: pass nodes={count},"
