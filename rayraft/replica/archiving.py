@@ -119,8 +119,9 @@ class Archiving:
         new = self.attachment = self._archive.attachment
         if new is None or new.settings.url != self._progress.url:
             self._progress = UploadProgress("", 0, 0, 0.0, (), is_released=False)
-            self._caught_up_at = self._clock()  # new settings for the same archive must not hide its lag
-        self._error = ""
+            # New settings for the same archive must hide neither its lag nor its error.
+            self._caught_up_at = self._clock()
+            self._error = ""
         if (refusal := self._refusal()) is not None:
             self.reject_all(refusal)
         self.wake_writer()

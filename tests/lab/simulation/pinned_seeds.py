@@ -9,6 +9,7 @@ from rayraft.lab.simulation.campaign import Setting
 from rayraft.lab.simulation.features import INGREDIENTS
 from rayraft.lab.simulation.world import World
 from rayraft.raft.raft import Raft
+from rayraft.replica.archiving import Archiving
 from rayraft.replica.faults.disk_guard import DiskGuard
 from tests.lab.simulation import wrong_disks
 from tests.lab.simulation.support import Patch, Plant, edit_method
@@ -84,6 +85,15 @@ def an_excluded_clone_reports_a_split(patch: Patch) -> None:
     edit_method(patch, DiskGuard, "_compare_own_disk", "if not remembered.forked:", "if True:")
 
 
+def run_with_an_archive(seed: int) -> None:
+    Simulation(Setting(seconds=10.0, presets=("archive",)).plan(seed)).run()
+
+
+def new_settings_hide_an_outage(patch: Patch) -> None:
+    """The status shows no error from a change of the archive's settings until the next failed request."""
+    edit_method(patch, Archiving, "on_attachment_changed", "self.wake_writer()", "self._error = ''; self.wake_writer()")
+
+
 PINNED_SEEDS = [
     PinnedSeed(1770, mixed_run, a_new_witness_serves_reads, "violates linearizable reads"),
     PinnedSeed(3571, default_run, the_loss_window_is_checked_during_a_gap, "violates slow store"),
@@ -92,4 +102,5 @@ PINNED_SEEDS = [
     PinnedSeed(1695, run_with_a_refused_disk, a_delayed_report_ends_probation, "^stale disk"),
     PinnedSeed(3232, run_with_a_refused_disk, a_delayed_report_ends_probation, "^stale disk"),
     PinnedSeed(4326, run_with_a_refused_clone, an_excluded_clone_reports_a_split, "^one history"),
+    PinnedSeed(1799494024, run_with_an_archive, new_settings_hide_an_outage, "violates loss window"),
 ]
