@@ -107,5 +107,5 @@ def a_restored_group_trusts_its_clock(patch: pytest.MonkeyPatch) -> None:
 
 def reattaching_resets_the_lag(patch: pytest.MonkeyPatch) -> None:
     """Attaching the same archive during an outage hides its lag."""
-    reset = 'self._error, self._caught_up_at = "", self._clock()'
-    edit_method(patch, Archiving, "on_attachment_changed", 'self._error = ""', reset)
+    reset = "self._caught_up_at = self._clock(); self.wake_writer()"
+    edit_method(patch, Archiving, "on_attachment_changed", "self.wake_writer()", reset)
