@@ -67,6 +67,11 @@ def test_each_simulation_preset_keeps_all_invariants(preset: str, seeds: Seeds) 
 
 
 @pytest.mark.long
+def test_a_halted_leader_is_not_compared_with_the_archive() -> None:
+    assert run(range(1799501144, 1799501145), Setting(seconds=10.0)).report_field_sums["acknowledged"] > 0
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("nodes", [1, 2, 3, 4, 5, 7])
 def test_invariants_hold_for_groups_of_one_to_seven_nodes(nodes: int, seeds: Seeds) -> None:
     for seed in seeds(2, soak=12):

@@ -52,6 +52,8 @@ class ResumeCheck:
         leader = group.serving_leader
         if leader is None or leader.replica is None or leader.machine is None:
             return False
+        if not leader.replica.status().serves:  # as `start` does, wait for a halted leader, whose state is behind
+            return False
         state, disks = leader.machine.archive, self._disks
         if (attachment := state.attachment) is None:
             return False
