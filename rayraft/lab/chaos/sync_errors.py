@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import signal
 import subprocess
 import threading
 from typing import Final
@@ -29,6 +30,7 @@ def fail_next_sync(pid: int) -> threading.Event:
         stdout=subprocess.DEVNULL,
         stderr=subprocess.PIPE,
         text=True,
+        process_group=0,
     )
     assert tracer.stderr is not None
     # One attach message per thread; a thread may have exited.
@@ -47,5 +49,7 @@ def _detach_after_failure(tracer: subprocess.Popen[str], failed: threading.Event
         assert tracer.stderr is not None
         for line in tracer.stderr:
             if "INJECTED" in line:
-                tracer.terminate()
+                # `timeout` may exit without passing on a signal that it gets just after its fork.
+                os.killpg(tracer.pid, signal.SIGKILL)
                 failed.set()
+                return
