@@ -130,8 +130,9 @@ soak:
 	@$(MAKE) --keep-going --no-print-directory \
 		soak-seeds soak-machines soak-slurm soak-chaos soak-bench spec SEED=$(SOAK_SEED)
 
+# One test runs hundreds of seeds, which takes longer than the usual limit for a hang.
 soak-seeds: $(STAMP)
-	$(PYTEST) --soak $(SOAK_SEED) -m 'not soak' $(PARALLEL) --durations=10
+	$(PYTEST) --soak $(SOAK_SEED) -m 'not soak' $(PARALLEL) --timeout=3600 --durations=10
 
 # One test at a time, because each runs a cluster of several machines.
 soak-machines: $(STAMP)
