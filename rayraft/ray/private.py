@@ -12,6 +12,7 @@ import json
 import logging
 import sys
 import time
+from collections import ChainMap
 from collections.abc import Callable, Mapping
 from importlib.util import find_spec
 from typing import Any, BinaryIO
@@ -32,6 +33,7 @@ API_ERRORS = ImportError, AttributeError, TypeError, KeyError  # a name, a signa
 _REGISTRATION_TIMEOUT_S = 10.0
 _REGISTRATION_POLL_S = 0.005
 _attach_lock = new_rlock()
+_default_reducers: dict[type, Callable[[Any], Any]] = {}
 
 
 class UnsupportedRay(RayraftError):
@@ -285,7 +287,8 @@ def _ray_pickle() -> Any:
 
 def class_dumper() -> Callable[[type, BinaryIO], None]:
     """Return a function that pickles a class as Ray does, so that a worker unifies it with the copies in calls."""
-    pickler = type("Pickler", (WithSource, _ray_pickle().CloudPickler), {})
+    base = _ray_pickle().CloudPickler
+    pickler = type("Pickler", (WithSource, base), {"dispatch_table": base.dispatch})  # without `_default_reducers`
     return lambda cls, stream: pickler(stream).dump(cls)
 
 
@@ -456,6 +459,14 @@ def wrap_auto_init_flag(wrap: Callable[[Any], Any]) -> None:
 def register_reducers(reducers: Mapping[Any, Any]) -> None:
     """Make Ray's own copy of cloudpickle use these reducers."""
     ray.cloudpickle.CloudPickler.dispatch_table.update(reducers)
+
+
+@_private_api
+def register_default_reducer(cls: type, reducer: Callable[[Any], Any]) -> None:
+    """Make Ray use a reducer for a class that has no other. It does not count as a custom serializer."""
+    pickler = ray.cloudpickle.CloudPickler
+    _default_reducers[cls] = reducer
+    pickler.dispatch_table = ChainMap(*pickler.dispatch.maps, _default_reducers)
 
 
 @_private_api

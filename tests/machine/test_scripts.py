@@ -216,6 +216,55 @@ def test_task_gets_results_and_exceptions_as_the_classes_that_ray_has_delivered(
             unwrap_result(*decode_results(error))
 
 
+@pytest.fixture
+def forwarded(script: Script, monkeypatch: pytest.MonkeyPatch) -> tuple[Any, Exception]:
+    """Return a result and an exception as a task has them if its code mentions none of their classes."""
+    import_module("rayraft.ray.client.values")
+    first = script()
+    entries = (first.Entry(first.Kind.DEPOSIT, 1),)
+    machine = ObjectMachine(*load_initial_class(cloudpickle.dumps((first.Clerk, entries, {}))))
+    result = machine.query(pack_calls([encode_call("last", (), {})]))
+    error = machine.apply(pack_calls([encode_call("refuse", (), {})]))
+    script()
+    with monkeypatch.context() as task:
+        task.setattr("rayraft.machine.pickling.unpickling.delivered_classes", [])
+        with pytest.raises(Exception, match="closed") as raised:
+            unwrap_result(*decode_results(error))
+        return unwrap_result(*decode_results(result)), raised.value
+
+
+@pytest.mark.parametrize("receiver", ["script", "task"])
+def test_results_that_a_task_passes_on_have_the_classes_of_their_receiver(
+    script: Script, forwarded: tuple[Any, Exception], monkeypatch: pytest.MonkeyPatch, receiver: str
+) -> None:
+    ray_pickle = import_module("ray.cloudpickle")
+    result, error = forwarded
+    pickled = ray_pickle.dumps((result, result[0], error))
+    driver = script(SCRIPT.replace("class Entry:\n", "class Entry:\n    unit = 'edited'\n"))
+    if receiver == "script":
+        for name in ("Entry", "Kind", "Refused"):
+            monkeypatch.setattr(sys.modules["__main__"], name, getattr(driver, name), raising=False)
+    else:
+        ray_pickle.dumps((driver.Entry, driver.Kind, driver.Refused))
+    (entry, kind), same_entry, error = ray_pickle.loads(pickled)
+    assert entry == driver.Entry(driver.Kind.DEPOSIT, 1)
+    assert entry is same_entry
+    assert entry.unit == "edited"
+    assert kind is driver.Kind.DEPOSIT
+    assert type(error) is driver.Refused
+
+
+def test_copy_of_a_class_is_stored_without_the_means_to_pass_it_on(forwarded: tuple[Any, Exception]) -> None:
+    """Durable actors store classes with Ray's pickler, and workflows do not store values with a custom serializer."""
+    private = import_module("rayraft.ray.private")
+    (_, kind), _ = forwarded
+    holder = type("Holder", (), {"default": kind, "__module__": "__main__"})
+    private.class_dumper()(holder, stored := io.BytesIO())
+    assert b"class_copies" in import_module("ray.cloudpickle").dumps(holder)
+    assert b"class_copies" not in stored.getvalue()
+    assert not private.has_custom_serializer(type(kind))
+
+
 def test_result_is_not_mapped_to_an_unrelated_class_with_the_same_name(
     script: Script, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -29,7 +29,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial, reduce
-from itertools import chain
+from itertools import chain, product
 from operator import is_
 from typing import Any, BinaryIO, NamedTuple, cast, get_origin
 
@@ -70,6 +70,8 @@ LOADS_OVERRIDE: ContextVar[Callable[[bytes], Any] | None] = ContextVar("rayraft_
 unpickled_globals: set[ModuleAndName] = set()
 # Functions that list the classes that other picklers have loaded by value, oldest first. Ray has its own cloudpickle.
 delivered_classes: list[Callable[[], list[type]]] = []
+# Functions that get each class that was built for a result, if this process has no class to replace it.
+class_copy_listeners: list[Callable[[type], None]] = []
 _result_exports: dict[bytes, tuple[Sequence[Any], list[Any]]] = {}  # by prefix, each with its `_bindings_of`
 
 
@@ -556,6 +558,9 @@ class ResultUnpickler(ClassMappingUnpickler):
             if id(made) not in self._incomplete
         }
         self._local_classes.update(matches)
+        copies = [self._new_classes_by_id[class_id] for class_id, (_, own) in matches.items() if own is None]
+        for listener, copy in product(class_copy_listeners, copies):
+            listener(copy)
         return any(own is not None for _, own in matches.values())
 
 

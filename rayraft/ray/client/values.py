@@ -13,8 +13,8 @@ from rayraft.machine.calls import ResultPickler, warn_once
 from rayraft.machine.pickling.arguments import register_foreign_type, reject_argument_type
 from rayraft.machine.pickling.by_value import FUNCTOOLS_REDUCERS
 from rayraft.machine.pickling.external_objects import ForeignClass
-from rayraft.machine.pickling.unpickling import delivered_classes
 from rayraft.ray import private
+from rayraft.ray.client import class_copies  # noqa: F401  # importing it registers its hooks
 
 _OBJECT_REF_ERROR = (
     "a Ray object reference (ray.ObjectRef) is valid only while the process that created it is alive, so the group "
@@ -70,7 +70,6 @@ def register_ray_types() -> None:
     """Register Ray's object types with the call encoder."""
     # Ray itself pickles a script's classes for its workers, such as that of a durable actor.
     private.register_reducers(FUNCTOOLS_REDUCERS)
-    delivered_classes.append(private.classes_pickled_by_value)
     reject_argument_type(ray.ObjectRef, _OBJECT_REF_ERROR)
     reject_argument_type(ray.ObjectRefGenerator, _OBJECT_REF_ERROR)
     ResultPickler.dispatch_table[ray.ObjectRef] = lambda _: (refused_reference, ())
