@@ -30,6 +30,7 @@ from rayraft.machine.pickling.arguments import (
 from rayraft.machine.pickling.buffer_streams import PartList
 from rayraft.machine.pickling.class_prefix import make_prefix, prefix_of
 from rayraft.machine.pickling.fidelity.constants import is_compared_by_identity, is_sentinel
+from rayraft.machine.pickling.fidelity.subclasses import reduce_in_message
 from rayraft.machine.pickling.type_hints import is_class_by_value
 from rayraft.machine.pickling.watch import PickleWatch
 from rayraft.machine.sealed import Sealed
@@ -83,6 +84,7 @@ class SealPickler(ValuePickler):
 
     stamps_classes: ClassVar = False
     may_skip_prefix: ClassVar = False  # `same` may have only the bytes of two sealed values to compare
+    keeps_subclasses: ClassVar = False  # likewise, a value must have the bytes that earlier versions have stored
 
     output: Any  # empty until the value is complete or has filled a frame of 64 KiB
     parts: PartList | None = None  # the output, while it refers to buffers
@@ -103,7 +105,7 @@ class SealPickler(ValuePickler):
         if not issubclass(type(obj), (type, FunctionType)):
             if self.prefix is not None and id(obj) in self.prefix.contents and not _may_be_copied(obj):
                 self._restart(obj if is_compared_by_identity(type(obj)) and is_sentinel(obj) else None)
-            return NotImplemented
+            return reduce_in_message(obj) if self.keeps_subclasses else NotImplemented
         rename_script()
         if self.may_restart and obj.__module__ == MAIN_MODULE:  # spares the reduction
             self._restart(obj if isinstance(obj, type) else None)
@@ -130,6 +132,7 @@ class CallPickler(SealPickler):
 
     stamps_classes = True
     may_skip_prefix = True
+    keeps_subclasses = True
 
 
 class PlainScalarPickler(CallPickler):

@@ -10,7 +10,7 @@ from typing import Any
 
 from rayraft.machine.pickling.by_value import dumps_without_source, reduce_with_slots
 from rayraft.machine.pickling.fidelity.deferred import Deferred
-from rayraft.machine.pickling.fidelity.subclasses import error_reducer
+from rayraft.machine.pickling.fidelity.subclasses import reduce_in_message
 from rayraft.machine.pickling.unpickling import class_copy_listeners, delivered_classes, loads_result
 from rayraft.ray import private
 
@@ -28,8 +28,9 @@ def _stand_in(copy: type) -> Deferred:
 def _reduce_instance(instance: Any) -> Any:
     """Reduce an instance as usual, but with a stand-in for its class, because Ray lets no reducer see a class."""
     copy = type(instance)
-    reducer = error_reducer(copy) or reduce_with_slots
-    reduced = reducer(instance)
+    reduced = reduce_in_message(instance)
+    if reduced is NotImplemented:
+        reduced = reduce_with_slots(instance)
     if isinstance(reduced, str):
         return reduced
     make, arguments, *contents = reduced

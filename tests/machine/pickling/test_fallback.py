@@ -15,10 +15,13 @@ import pytest
 import rayraft
 from rayraft.errors import ClassNotLoadable
 from rayraft.machine.api.context import APPLY_CONTEXT
+from rayraft.machine.calls import decode_results, encode_call
 from rayraft.machine.code.classes import pack_class
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
+from rayraft.machine.pickling.argument_pickler import pickle_sealed
 from rayraft.machine.pickling.recursion import dumps, use_compact_pickle_memo
-from rayraft.machine.pickling.unpickling import loads
+from rayraft.machine.pickling.unpickling import loads, loads_result
+from rayraft.machine.wire.requests import RECOVERY_RULES, pack_calls
 from tests.machine.support import ask, restored, run, saved
 
 pytestmark = pytest.mark.usefixtures("latest_rules")
@@ -233,6 +236,11 @@ class Shelf:
     def put(self, kind: str, where: str = "items") -> None:
         getattr(self, where)["key"] = VALUES[kind]()
 
+    @rayraft.command
+    def keep(self, value: Any) -> Any:
+        self.rows["key"] = value
+        return value
+
     @rayraft.command(atomic=True)
     def fail(self) -> None:
         self.items.clear()
@@ -266,12 +274,86 @@ def test_value_survives_on_disk(kind: str) -> None:
     assert describe(machine._object.rows["key"]) == describe(VALUES[kind]())
 
 
-@pytest.mark.parametrize("kind", ["OSError", "defaultdict"])
-def test_result_that_would_lack_what_its_constructor_sets_is_unreadable(kind: str) -> None:
+SUBCLASSES = [kind for kind in VALUES if kind not in ("proxy", "tuple") and not kind.startswith("cycle")]
+
+
+@pytest.mark.parametrize("kind", SUBCLASSES)
+def test_subclass_survives_as_an_argument_and_as_a_result(kind: str) -> None:
     machine = ObjectMachine(Shelf)
-    run(machine, "put", kind, "rows")
+    expected = describe(VALUES[kind]())
+    assert describe(run(machine, "keep", VALUES[kind]())) == expected
+    assert describe(machine._object.rows["key"]) == expected
+    assert describe(ask(machine, "get")) == expected
+
+
+@pytest.mark.parametrize("kind", ["OSError", "defaultdict"])
+def test_plain_pickle_of_a_result_that_would_lack_what_its_constructor_sets_is_unreadable(kind: str) -> None:
     with pytest.raises(rayraft.Unreadable):
-        ask(machine, "get")
+        loads_result(pickle.dumps(VALUES[kind]()))
+
+
+def test_results_in_an_earlier_log_and_sealed_values_keep_their_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Sessions store the former, and `compare_and_swap` compares the latter."""
+    monkeypatch.setattr(APPLY_CONTEXT, "rules", RECOVERY_RULES - 1)
+    plain = pickle.dumps(VALUES["set"](), 5)
+    machine = ObjectMachine(Shelf)
+    [result] = decode_results(machine.apply(pack_calls([encode_call("keep", (VALUES["set"](),), {})])))
+    assert result.data == plain
+    assert pickle_sealed({}, VALUES["set"]()) == plain
+
+
+class Options(dict[str, Any]):
+    def __init__(self, **items: Any) -> None:
+        super().__init__(items)
+        self.__dict__ = self
+
+
+class OrderedOptions(OrderedDict[str, Any]):
+    def __init__(self, **items: Any) -> None:
+        super().__init__(items)
+        self.__dict__ = self
+
+
+@pytest.mark.parametrize("cls", [Options, OrderedOptions])
+def test_dict_whose_items_are_its_attributes_stays_so(cls: type) -> None:
+    machine = ObjectMachine(Shelf)
+    result = run(machine, "keep", cls(rate=1))
+    machine._object.items["key"] = cls(rate=1)
+    in_snapshot = loads(dumps(machine._object.items), {})["key"]
+    for options in (result, in_snapshot, machine._object.rows["key"]):
+        assert (type(options), options.rate) == (cls, 1)
+        options["rate"] = 5
+        assert options.rate == 5
+
+
+class Closures:
+    def __init__(self) -> None:
+        count = 0
+
+        def add() -> None:
+            nonlocal count
+            count += 1
+
+        self._add, self._read = add, lambda: count
+
+    @rayraft.command
+    def add(self) -> int:
+        self._add()
+        return self._read()
+
+    @rayraft.command(atomic=True)
+    def fail(self) -> None:
+        self._add()
+        raise ZeroDivisionError
+
+
+def test_closures_share_their_variable_after_a_rollback_and_a_snapshot() -> None:
+    machine = ObjectMachine(Closures)
+    assert run(machine, "add") == 1
+    with pytest.raises(ZeroDivisionError):
+        run(machine, "fail")
+    assert run(machine, "add") == 2
+    assert run(restored(Closures, saved(machine)), "add") == 3
 
 
 class Dotted(defaultdict[str, Any]):

@@ -39,7 +39,8 @@ COUNTER_ATTRIBUTES = Loss(
 
 
 def constant_identity(name: str) -> Loss:
-    return Loss(f"the identity of the constant {name}", "Store a copy, give its class an __eq__", may_be_code=True)
+    remedy = "Make it a member of an Enum, give its class an __eq__ and compare it with == instead of `is`"
+    return Loss(f"the identity of the constant {name}", remedy, may_be_code=True)
 
 
 class Losses:

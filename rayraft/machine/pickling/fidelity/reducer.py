@@ -4,10 +4,12 @@ import gc
 import io
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
+from functools import cached_property
 from operator import getitem
-from types import FunctionType, MappingProxyType, MethodType
+from types import CellType, FunctionType, MappingProxyType, MethodType
 from typing import Any
 
+from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.pickling.by_value import SourcePickler
 from rayraft.machine.pickling.fidelity.arrays import ArrayReducer
 from rayraft.machine.pickling.fidelity.constants import constants_in_use, constants_of, is_sentinel
@@ -17,6 +19,7 @@ from rayraft.machine.pickling.fidelity.subclasses import PICKLING_HOOKS, overrid
 from rayraft.machine.pickling.fidelity.survey import Survey, Traversal, is_pandas_class, is_subclass
 from rayraft.machine.pickling.fidelity.tensors import TensorReducer, reduce_optimizer, reduce_untyped_storage
 from rayraft.machine.pickling.locks import is_held, is_lock_class, reduce_lock, replacement_for, saves_locks
+from rayraft.machine.wire.requests import RECOVERY_RULES
 
 Reduce = Callable[[Any], Any]
 _DICT_VIEWS = {
@@ -47,9 +50,25 @@ def has_state_reducer(kind: type, owner: Any) -> bool:
     return choose(kind) is not None
 
 
+class _ClosurePickler(SourcePickler):
+    """Lets closures share a variable after loading if they did before. cloudpickle gives each function its own."""
+
+    @cached_property
+    def _new_cells(self) -> dict[int, tuple[CellType, CellType]]:
+        """Each cell with the empty one that stands for it, by ID. The reference keeps the ID from being reused."""
+        return {}
+
+    def _function_getnewargs(self, function: FunctionType) -> tuple[Any, ...]:
+        *others, closure = super()._function_getnewargs(function)
+        if closure is None or APPLY_CONTEXT.predates(RECOVERY_RULES):
+            return *others, closure
+        pairs = zip(function.__closure__ or (), closure, strict=True)
+        return *others, tuple(self._new_cells.setdefault(id(old), (old, new))[1] for old, new in pairs)
+
+
 def code_reducer() -> Reduce:
     """Return cloudpickle's reducer for the classes and functions of one pickle."""
-    reduce: Reduce = SourcePickler(io.BytesIO()).reducer_override
+    reduce: Reduce = _ClosurePickler(io.BytesIO()).reducer_override
     return reduce
 
 

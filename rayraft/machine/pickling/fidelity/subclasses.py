@@ -14,8 +14,11 @@ from operator import getitem, is_
 from types import FunctionType, MemberDescriptorType
 from typing import Any
 
+from rayraft.machine.api.apply_context import APPLY_CONTEXT
+from rayraft.machine.class_cache import cache_per_class
 from rayraft.machine.pickling.fidelity.deferred import Deferred
 from rayraft.machine.pickling.fidelity.losses import COUNTER_ATTRIBUTES, Report
+from rayraft.machine.wire.requests import RECOVERY_RULES
 
 PICKLING_HOOKS = "__reduce__", "__reduce_ex__", "__getstate__", "__setstate__", "__getnewargs__", "__getnewargs_ex__"
 # The methods that pickle calls to rebuild each container. A subclass comes before its base.
@@ -62,7 +65,9 @@ def subclass_reducer(cls: type, report_loss: Report) -> Callable[[Any], Any] | N
         return partial(_reduce_exception, base) if has_plain_fields and overrides(cls, "__init__") else None
     if base in _DROPPING_ATTRIBUTES:
         return partial(_reduce_counter, base, report_loss)
-    return partial(_reduce_container, base) if overrides(cls, *_REBUILT_BY[base]) else None
+    if overrides(cls, *_REBUILT_BY[base]):
+        return partial(_reduce_container, base)
+    return _reduce_attribute_dict if base is dict else None
 
 
 def error_reducer(cls: type) -> Callable[[Any], Any] | None:
@@ -71,6 +76,19 @@ def error_reducer(cls: type) -> Callable[[Any], Any] | None:
         return None
     base = builtin_base(cls)
     return partial(_reduce_exception, base) if base and overrides(cls, "__new__", "__init__", "__setattr__") else None
+
+
+def reduce_in_message(obj: Any) -> Any:
+    """Reduce an argument or a result as in a snapshot. NotImplemented selects ordinary pickling."""
+    if not issubclass(type(obj), _BASES) or APPLY_CONTEXT.predates(RECOVERY_RULES):
+        return NotImplemented
+    reducer = _message_reducer(type(obj))
+    return NotImplemented if reducer is None else reducer(obj)
+
+
+@cache_per_class
+def _message_reducer(cls: type) -> Callable[[Any], Any] | None:
+    return error_reducer(cls) or subclass_reducer(cls, lambda *_: None)
 
 
 def register_error_class(cls: type) -> None:
@@ -99,6 +117,12 @@ def _slots(obj: Any) -> dict[str, Any]:
     return {name: getattr(obj, name) for name in names if hasattr(obj, name)}
 
 
+def _attributes(error: BaseException) -> dict[str, Any]:
+    """Unlike `vars`, this does not give the error an empty ``__dict__``, which would change its hash."""
+    reduced: Any = BaseException.__reduce__(error)
+    return dict(*reduced[2:])
+
+
 def _reduce_exception(base: Any, error: BaseException) -> tuple[Any, ...]:
     cls, args = type(error), error.args
     fields = {
@@ -106,7 +130,7 @@ def _reduce_exception(base: Any, error: BaseException) -> tuple[Any, ...]:
         for name, value in exception_fields(error).items()
         if name not in _OMITTED_FIELDS and type(getattr(cls, name)) is MemberDescriptorType  # not a property
     }
-    new, state = Deferred(getattr, base, "__new__"), {"args": args, **fields, **_slots(error), **vars(error)}
+    new, state = Deferred(getattr, base, "__new__"), {"args": args, **fields, **_slots(error), **_attributes(error)}
     if isinstance(error, BaseExceptionGroup) and overrides(cls, "__new__"):
         args = error.message, error.exceptions
     if not overrides(cls, "__setattr__"):
@@ -145,13 +169,27 @@ def _is_plain_data(value: Any) -> bool:
     return all(type(part) in (int, float, bool, str, bytes, type(None)) for part in parts)
 
 
+def _is_own_namespace(container: Any) -> bool:
+    """Return whether a dict's items are also its attributes, as after ``self.__dict__ = self``."""
+    has_attributes = bool(type(container).__dictoffset__)
+    return has_attributes and vars(container) is container and not APPLY_CONTEXT.predates(RECOVERY_RULES)
+
+
+def _reduce_attribute_dict(container: Any) -> Any:
+    return _reduce_container(dict, container) if _is_own_namespace(container) else NotImplemented
+
+
 def _reduce_container(base: Any, container: Any) -> tuple[Any, ...]:
-    attributes, slots = getattr(container, "__dict__", {}), _slots(container)
+    is_namespace = _is_own_namespace(container)
+    attributes = {} if is_namespace else getattr(container, "__dict__", {})
+    slots = _slots(container)
     new, state = Deferred(getattr, base, "__new__"), (attributes or None, slots) if slots else attributes
     if base is frozenset:
         return new, (type(container), frozenset(frozenset.__iter__(container))), state or None
     # The items may refer to the container, so they are added while its state is loaded.
-    adding = _adding_items(base, container)
+    adding: Any = _adding_items(base, container)
+    if is_namespace:
+        adding = adding, Deferred(object.__setattr__, container, "__dict__", container)
     if state:
         return new, (type(container),), Deferred(getitem, (adding, state), 1)
     return new, (type(container),), adding, None, None, is_  # a no-op, or ``__getattr__`` would see ``__setstate__``
