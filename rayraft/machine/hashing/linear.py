@@ -22,6 +22,7 @@ from xxhash import xxh3_128_digest
 
 from rayraft.formats.stored_names import hashed_name
 from rayraft.machine.class_cache import cache_per_class
+from rayraft.machine.hashing.builtin_forms import ITERATOR_NAME, ITERATORS, remaining_items, without_empty_attributes
 from rayraft.machine.hashing.content import has_converter, polars_content, state_content
 from rayraft.machine.hashing.digest import (
     DIGEST_HOOK,
@@ -184,7 +185,7 @@ class _Graph:
         if known is None:
             self._watch(value)
             self._stand_in(value)
-            known = self._classes[id(kind)] = _Class(kind, hashed_name(kind), *_traits(kind))
+            known = self._classes[id(kind)] = _Class(kind, _name_of(kind), *_traits(kind))
         return known
 
     def _parts_of(self, known: _Class, value: Any) -> tuple[Any, ...]:
@@ -205,6 +206,8 @@ class _Graph:
             return self._pickled_parts(known, summary) if type(summary) is known.cls else (summary,)
         if isinstance(value, (set, frozenset)):
             return set(value), in_name_order(getattr(value, "__dict__", None), value)
+        if issubclass(known.cls, ITERATORS):
+            return (remaining_items(value),)
         if "torch" in sys.modules and (tensor := tensor_content(value)) is not None:
             return tensor[0], RawBytes(tensor[1])
         return polars_content(value)
@@ -221,7 +224,7 @@ class _Graph:
         arguments, state, items, pairs = (*reduced, None, None, None)[1:5]
         if known.caches:
             state = _without_caches(state, value, known.caches)
-        state = in_name_order(state, value)
+        state = in_name_order(without_empty_attributes(known.cls, state), value)
         if known.has_images:
             arguments = self._images.comparable_state(value, arguments)
             state = self._images.comparable_state(value, state)
@@ -253,7 +256,7 @@ class _Graph:
             return self._alike(column, path)
         # Classes count by name, because a node may hold several copies of one that was pickled by value.
         types = [*map(type, column)]
-        names = {kind: hashed_name(kind) for kind in dict.fromkeys(types)}
+        names = {kind: _name_of(kind) for kind in dict.fromkeys(types)}
         groups = [*dict.fromkeys(names.values())]
         if len(groups) == 1:
             return self._alike(column, path)
@@ -337,6 +340,10 @@ class _Graph:
         return True
 
 
+def _name_of(cls: type) -> str:
+    return ITERATOR_NAME if issubclass(cls, ITERATORS) else hashed_name(cls)
+
+
 def _are_short(texts: Collection[Any]) -> bool:
     return sum(map(len, texts)) <= _MAX_TEXT * len(texts)
 
@@ -355,7 +362,7 @@ def _traits(cls: type) -> tuple[bool, bool, bool, frozenset[str]]:
     """Return the last fields of `_Class`."""
     packages = {str(base.__module__).partition(".")[0] for base in cls.__mro__}
     has_content = has_converter(cls) or is_lock_class(cls) or not packages.isdisjoint({"torch", "polars"})
-    is_special = has_content or hasattr(cls, DIGEST_HOOK) or issubclass(cls, (set, frozenset))
+    is_special = has_content or hasattr(cls, DIGEST_HOOK) or issubclass(cls, (set, frozenset, *ITERATORS))
     caches = cached_property_names(cls)
     is_record = not is_special and not caches and _pickles_only_attributes(cls)
     return is_record, is_special, may_make_image(cls), caches
