@@ -290,6 +290,7 @@ class ReplicatedMachine:
         stream.write(_LENGTH_PREFIX.pack(len(sessions)))
         stream.write(sessions)
         self.machine.save(stream)
+        self.digests.save_object_hash(stream)
 
     def backup_view(self) -> Callable[[BinaryIO], None]:
         """Return a function like `save` that leaves out the sessions and the archive's state."""
@@ -326,6 +327,11 @@ class ReplicatedMachine:
     def trial_load(self, stream: BinaryIO) -> None:
         _read_preamble(stream, Reassembly())
         self.machine.snapshots.trial_load(stream)
+
+    def check_loading(self, stream: BinaryIO) -> None:
+        """Call `StateDigests.check_loading` with the snapshot that the state was loaded from."""
+        _read_preamble(stream, Reassembly())
+        self.digests.check_loading(stream)
 
     def digest(self) -> bytes:
         """Return a hash of the state and the sessions, both of which are replicated."""

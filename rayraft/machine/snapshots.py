@@ -59,6 +59,7 @@ class Snapshots:
         self.warnings: list[str] = []  # about the initial state
         # Returns the pickled (class, args, kwargs) that the caller has passed, or b"" if that may be outdated.
         self.given_class: Callable[[], bytes] = bytes
+        self.saved_classes: list[type] = []  # of the objects in the state that this process has saved last
         self._corrected_class: LoadedClass | None = None  # the stored class whose state that one has loaded
 
     @property
@@ -68,6 +69,7 @@ class Snapshots:
 
     def save(self, stream: BinaryIO) -> None:
         instance = self._instance
+        self.saved_classes = []
         if instance.is_blank:
             dump(WithServices({_BLANK_KEY: True}, None), stream)
             return
@@ -90,6 +92,7 @@ class Snapshots:
             raise StateNotPreserved(describe_unsaved(instance.cls, unsaved))
         if problem := self._describe_lasting(losses, has_variables=bool(class_attributes)):
             raise StateNotPreserved(problem)
+        self.saved_classes = losses.classes
 
     def check_picklable(self) -> None:
         """Raise BadConfiguration if the initial state cannot be pickled whole, because no snapshot could be saved."""
@@ -134,11 +137,11 @@ class Snapshots:
         if os.getpid() != self._pid:
             self._instance.rows.detach_engine()
 
-    def trial_load(self, stream: BinaryIO) -> None:
-        """Load a copy of the object from what `save` has just written. Raise StateNotPreserved if that fails."""
+    def trial_load(self, stream: BinaryIO) -> Any:
+        """Return a copy of the object from what `save` has written. Raise StateNotPreserved if that fails."""
         instance = self._instance
         if instance.is_blank:
-            return
+            return None
         self._leave_database_if_forked()
         owner = Owner(instance.cls)
         try:
@@ -146,7 +149,7 @@ class Snapshots:
                 saved = owner.load(load_with_class_mapping, stream, instance.loaded_class.names)
                 while isinstance(saved, (SavedRows, Upgraded)):  # the live instance already has what these say
                     saved = owner.load(load_with_class_mapping, stream, instance.loaded_class.names)
-                owner.build(_without_wrappers(saved))
+                return owner.build(_without_wrappers(saved))
         except StorageError, MemoryError:
             raise
         except Exception as error:

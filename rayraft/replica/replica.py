@@ -176,6 +176,7 @@ class Replica:
             config,
             raft,
             machine.digests,
+            machine.check_loading,
             observer.results,
             machine.queries,
             store,

@@ -364,8 +364,14 @@ def _traits(cls: type) -> tuple[bool, bool, bool, frozenset[str]]:
     has_content = has_converter(cls) or is_lock_class(cls) or not packages.isdisjoint({"torch", "polars"})
     is_special = has_content or hasattr(cls, DIGEST_HOOK) or issubclass(cls, (set, frozenset, *ITERATORS))
     caches = cached_property_names(cls)
-    is_record = not is_special and not caches and _pickles_only_attributes(cls)
-    return is_record, is_special, may_make_image(cls), caches
+    only_attributes = not is_special and not caches and _pickles_only_attributes(cls)
+    return only_attributes, is_special, may_make_image(cls), caches
+
+
+def is_record(cls: type) -> bool:
+    """Return whether the instances of a class are saved and hashed as nothing but their attributes."""
+    only_attributes, *_ = _traits(cls)
+    return only_attributes
 
 
 def _pickles_only_attributes(cls: type) -> bool:

@@ -1,9 +1,10 @@
 """The hashes of a node's whole state, in the forms that replicas, operators and tests compare."""
 
 import hashlib
+from typing import BinaryIO
 
 from rayraft.machine.checks.replay_inputs import ReplayInputs
-from rayraft.machine.hashing import tags
+from rayraft.machine.hashing import load_check, tags
 from rayraft.machine.hashing.columns import hash_chunk
 from rayraft.machine.hashing.tags import TaggedContent, UnchangedContent
 from rayraft.machine.objects import ObjectMachine
@@ -19,9 +20,34 @@ class StateDigests:
         self._sessions = sessions
         self._inputs = inputs
         self._has_foreign_rows = False  # whether the rows on disk were hashed under another tag
+        self._reload_tag = ""  # set if loading has changed the hash of the object
+        self.is_load_unchecked = False  # whether nothing has shown yet if it has
 
     def on_restored(self, saved_tag: str) -> None:
+        self._reload_tag = ""
+        self.is_load_unchecked = True
         self._has_foreign_rows = tags.has_foreign_rows(self._machine.rows, saved_tag, self._inputs.environment)
+
+    def save_object_hash(self, stream: BinaryIO) -> None:
+        """End the snapshot that was just written to ``stream`` (`rayraft.machine.hashing.load_check`)."""
+        machine = self._machine
+        if machine.has_user_class and load_check.may_load_differently(machine.snapshots.saved_classes):
+            load_check.write_hash(stream, machine.instance.obj, self._conditions)
+
+    def check_loading(self, stream: BinaryIO) -> None:
+        """Load a copy of the object in ``stream``. If that changes its hash, change the `comparison_tag`."""
+        self.is_load_unchecked = False
+        try:
+            copy = self._machine.snapshots.trial_load(stream)
+            changed = load_check.changed_hash(stream, copy, self._conditions)
+        except Exception:  # nothing shows that loading is the cause
+            return
+        if changed is not None:
+            self._reload_tag = tags.RELOADED + changed.hex()
+
+    @property
+    def _conditions(self) -> str:
+        return f"{self._machine.version} {tags.tag_of(self._inputs.environment)}"
 
     @property
     def tag(self) -> str:
@@ -35,7 +61,7 @@ class StateDigests:
     def comparison_tag(self) -> str:
         """Like `tag`, for the result of `for_comparison`."""
         if self._sessions.hashes_linearly:
-            return self.tag + tags.LINEAR
+            return self.tag + tags.LINEAR + self._reload_tag
         return self.tag + tags.CHUNKED if self._sessions.rules >= CHUNK_RULES else self.tag
 
     def for_comparison(self) -> bytes:

@@ -20,6 +20,7 @@ _SCHEME_WITH_PICKLED_ENUMS = 2  # it differs from scheme 3 only where Python pic
 ENUMS_TAG = f"{DIGEST_SCHEME}:enums"
 FOREIGN_ROWS = "+foreign-rows"  # the suffix of a tag if stored rows were hashed under another tag
 CORRECTED = "+corrected"  # in a tag if a corrected class has loaded the state, which it may have changed
+RELOADED = "+reloaded:"  # in a tag if loading has changed the hash of the object; the new hash follows
 CHUNKED = "+chunks"  # in the tag of a comparison whose digests use `rayraft.machine.hashing.columns`
 LINEAR = "+linear"  # likewise for `rayraft.machine.hashing.linear`
 HAS_ENUMS = 2  # a flag in the last byte of `StateDigests.for_comparison`

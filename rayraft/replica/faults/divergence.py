@@ -60,6 +60,12 @@ def comparable_part(verdict: Verdict, tag: str, own: bytes | None) -> tuple[Verd
     return Verdict(verdict.index, verdict.voters, digests), bool(verdict.digests)
 
 
+def nodes_with_tag(verdict: Verdict, part: str) -> set[NodeId]:
+    """Return the nodes whose tag contains ``part``."""
+    reports = verdict.reports if isinstance(verdict, TaggedVerdict) else {}
+    return {node for node, (tag, _) in reports.items() if part in tag}
+
+
 def _comparable_digests(reports: dict[NodeId, tuple[str, bytes]], tag: str, own: bytes | None) -> dict[NodeId, bytes]:
     known = {own, *(digest for other, digest in reports.values() if other == tag)}
     return {node: digest for node, (_, digest) in reports.items() if digest in known}

@@ -12,6 +12,7 @@ describes the cause, once that is known.
 
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from typing import BinaryIO
 
 import msgspec
 
@@ -19,19 +20,27 @@ from rayraft.machine.checks.determinism import Evidence
 from rayraft.machine.checks.results import ResultChain
 from rayraft.machine.hashing.graph import DIGEST_SIZE
 from rayraft.machine.hashing.state_digests import StateDigests
-from rayraft.machine.hashing.tags import ENUMS_TAG, HAS_ENUMS, HAS_IMAGES, UNTAGGED
+from rayraft.machine.hashing.tags import ENUMS_TAG, HAS_ENUMS, HAS_IMAGES, RELOADED, UNTAGGED
 from rayraft.machine.protocol import QueryTarget
 from rayraft.raft.quorum import UNBOUNDED_INDEX, majority
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
 from rayraft.raft.types import NO_NODE, AnyMessage, Entry, NodeId, StateDigest, total_entry_size
 from rayraft.replica.config import ReplicaConfig
-from rayraft.replica.faults.divergence import Divergence, TaggedVerdict, Verdict, comparable_part, make_verdict
+from rayraft.replica.faults.divergence import (
+    Divergence,
+    TaggedVerdict,
+    Verdict,
+    comparable_part,
+    make_verdict,
+    nodes_with_tag,
+)
 from rayraft.replica.faults.health import HaltReason, StateHealth
 from rayraft.replica.faults.replay_check import ReplayCheck
 from rayraft.replica.memory.forked import ChildFailed
 from rayraft.replica.memory.pausing import ApplyPause
 from rayraft.replica.memory.state_reader import InlineReader, StateReader
+from rayraft.replica.queries.standby_thread import on_node_thread
 from rayraft.replica.status import Counters
 from rayraft.storage.protocol import LogStore, SnapshotStore
 
@@ -86,11 +95,14 @@ class DivergenceCheck:
        nodes with other packages or another version never overrule it by themselves.
     6. The states behind a replayed verdict may no longer exist, so the `ReplayCheck` judges a difference from it. A
        user's object applies no new entry, and so a leader does not serve, before that.
+    7. A difference does not count if loading the node's snapshot changes the hash of its object. The node then gets
+       another tag (`rayraft.machine.hashing.load_check`).
     """
 
     _config: ReplicaConfig
     _raft: Raft
     _digests: StateDigests
+    _check_loading: Callable[[BinaryIO], None]  # `ReplicatedMachine.check_loading`
     _results: ResultChain
     _queries: QueryTarget
     _store: LogStore
@@ -317,6 +329,9 @@ class DivergenceCheck:
 
         # Keep only the digests that are comparable with this node's. ``omits_nodes`` says whether any were dropped.
         own_tag = comparison.tags.get(node, self._digests.comparison_tag)
+        if own_digest is not None and self._differs_by_loading(verdict, own_tag, own_digest):  # invariant 7
+            own_tag += RELOADED
+        reloaded_nodes = nodes_with_tag(verdict, RELOADED)
         verdict, omits_nodes = comparable_part(verdict, own_tag, own_digest)  # invariant 5
         majority_digest = verdict.majority_digest()
         distinct_digests = set(verdict.digests.values())
@@ -334,7 +349,7 @@ class DivergenceCheck:
             if majority_digest is None and own_digest is not None and self._blame_unchecked_queries():
                 self._queries.query_check.is_dirty = True  # no majority has a state to send, but the log does
         elif majority_digest is not None and was_healthy:
-            self._record_agreement(verdict)
+            self._record_agreement({*verdict.digests, *reloaded_nodes})
 
         if was_healthy and own_digest is not None:  # invariant 3
             # The omitted nodes may make a majority impossible, so it is enough that no comparable node disagrees.
@@ -342,6 +357,22 @@ class DivergenceCheck:
             if own_digest == majority_digest or is_undisputed:
                 self._queries.query_check.on_states_agree()
                 self.verified_index = max(self.verified_index, verdict.index)
+
+    def _differs_by_loading(self, verdict: Verdict, own_tag: str, own_digest: bytes) -> bool:
+        """Return whether loading the snapshot explains a difference. Finding out takes a copy, so it is done once."""
+        verdict, _ = comparable_part(verdict, own_tag, own_digest)
+        if own_digest == verdict.majority_digest():
+            self._digests.is_load_unchecked = False
+        is_disputed = any(digest != own_digest for digest in verdict.digests.values())
+        if not (is_disputed and self._digests.is_load_unchecked and self._queries.has_user_class):
+            return False
+        snapshot = self._store.snapshot()
+        if not snapshot.index or not self.digester.has_headroom(copies=1, extra=0):
+            return False
+        tag = self._digests.comparison_tag
+        with self._snapshots.load(snapshot) as stream:
+            on_node_thread(lambda: self._check_loading(stream))
+        return self._digests.comparison_tag != tag
 
     def _blame_unchecked_queries(self) -> bool:
         """Make commands of the queries that may have changed this node's state. Return whether there are any."""
@@ -371,12 +402,12 @@ class DivergenceCheck:
         else:
             self._health.divergence = replace(known, index=index, nodes=suspects, by_majority=by_majority, over=False)
 
-    def _record_agreement(self, verdict: Verdict) -> None:
-        """Given a verdict whose digests all agree, end the known divergence if all of its nodes took part."""
+    def _record_agreement(self, nodes: set[NodeId]) -> None:
+        """End the known divergence if all its nodes are among these, which took part in an undisputed comparison."""
         known = self._health.divergence
         if known is None:
             return
-        absent = set(self._raft.configuration.members()) - verdict.digests.keys()
+        absent = set(self._raft.configuration.members()) - nodes
         is_over = known.over or absent.isdisjoint(known.nodes)
         self._health.divergence = replace(known, over=is_over)
 

@@ -49,6 +49,7 @@ class Losses:
     def __init__(self) -> None:
         self._found: dict[int, tuple[Any, Loss]] = {}  # by ID; the reference keeps the ID from being reused
         self._useless: dict[int, tuple[Any, str]] = {}
+        self.classes: list[type] = []  # of all objects in the pickle but built-in data
 
     def add(self, obj: Any, loss: Loss) -> None:
         self._found[id(obj)] = obj, loss

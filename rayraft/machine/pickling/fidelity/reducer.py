@@ -37,6 +37,7 @@ def state_reducer(owners: Sequence[Any], traverse: Traversal, losses: Losses) ->
         try:
             reducer = reducers[id(type(obj))]
         except KeyError:
+            losses.classes.append(type(obj))
             choose = choose or _reducer_chooser(owners, traverse, losses)
             reducer = reducers[id(type(obj))] = choose(type(obj))
         return NotImplemented if reducer is None else reducer(obj)
