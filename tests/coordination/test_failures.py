@@ -298,6 +298,21 @@ def test_progress_tracker_hands_out_only_items_from_its_current_item_list(group:
     assert work_off(group, third, set()) == ["broken"]
 
 
+@pytest.mark.xfail(
+    strict=True,
+    raises=AssertionError,
+    reason="Ledger.done keeps one list for each part, so a plan does not supersede the part's other lists",
+)
+def test_progress_list_supersedes_a_list_with_which_it_shares_only_a_done_part(processes: Processes) -> None:
+    _, ann = processes.new()
+    first = rayraft.Progress(ann, "w", items=["shared"])
+    first.plan()
+    first.cancel("shared")  # a cancelled part counts as done
+    rayraft.Progress(ann, "w", items=["shared", "removed"]).plan()
+    rayraft.Progress(ann, "w", items=["shared"]).plan()
+    assert rayraft.Progress(ann, "w").take() is None
+
+
 def test_overlapping_progress_lists_complete_a_shared_item_once(group: Solo, processes: Processes) -> None:
     (_, ann), (_, bob) = processes.new(), processes.new()
     north, south = rayraft.Progress(ann, "w", items=[1, 2, 3]), rayraft.Progress(bob, "w", items=[3, 4])
