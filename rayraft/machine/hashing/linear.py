@@ -200,7 +200,8 @@ class _Graph:
 
     def _special_parts(self, known: _Class, value: Any) -> tuple[Any, ...] | None:
         if (other := self._stand_in(value)) is not value:
-            return (other,)
+            is_other_form = type(other) is known.cls  # such as an array's copy, which must hash like any such array
+            return self._parts_of(known, other) if is_other_form else (other,)
         if (hook := getattr(type(value), DIGEST_HOOK, None)) is not None:
             summary = hook(value)
             return self._pickled_parts(known, summary) if type(summary) is known.cls else (summary,)

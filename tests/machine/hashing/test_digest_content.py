@@ -11,16 +11,21 @@ import rayraft
 import rayraft.testing
 from rayraft.machine.hashing.content import content_digest
 from rayraft.machine.hashing.digest import digest_of
+from rayraft.machine.hashing.linear import linear_digest
+
+
+def both_digests(value: Any) -> tuple[bytes, bytes]:
+    return content_digest(value), linear_digest(value)
 
 
 def check_stable_and_distinct(values: list[Any], read: Callable[[Any], Any] = repr) -> None:
-    digests = [*map(content_digest, values)]
-    assert len(set(digests)) == len(values)
+    digests = [*map(both_digests, values)]
+    assert [len(set(each)) for each in zip(*digests, strict=True)] == [len(values)] * 2
     for value, digest in zip(values, digests, strict=True):
         for protocol in (4, 5):
-            assert content_digest(pickle.loads(pickle.dumps(value, protocol))) == digest, value
+            assert both_digests(pickle.loads(pickle.dumps(value, protocol))) == digest, value
         read(value)
-        assert content_digest(value) == digest, value
+        assert both_digests(value) == digest, value
 
 
 class Searcher:
