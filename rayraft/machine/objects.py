@@ -432,10 +432,11 @@ class ObjectMachine:
         affordable_calls = budget.take(calls, results)  # lazy: it ends once the growing results exhaust the budget
         return self._run(self._queries, affordable_calls, budget.freeze, results)
 
-    def decode_packet_calls(self, packet: bytes, *, is_applied: bool = False) -> list[Any]:
+    def decode_packet_calls(self, packet: bytes, *, is_applied: bool = False, is_logged: bool = False) -> list[Any]:
         """Return the calls in a packet. Raise `Elsewhere` if another shard owns any of their keys.
 
         Raise msgspec.DecodeError if the packet is malformed in any way. ``is_applied`` is for a log entry's commands.
+        ``is_logged`` is for those that will be applied one at a time, and adds only the checks of the whole packet.
         """
         try:
             if len(packet) <= LARGE_BYTES:
@@ -447,19 +448,19 @@ class ObjectMachine:
             raise msgspec.DecodeError(str(error)) from error
         shard = self.services.shard
         if shard.owned_slots is not None:  # None until keys move
-            self._check_ownership(calls)
+            self._check_ownership(calls, is_logged=is_applied or is_logged)
         elif shard.initial_shard_count > 1 and is_applied and APPLY_CONTEXT.rules >= OWNERSHIP_RULES:
             self._reject_calls_for_other_shards(calls)
         return calls
 
-    def _check_ownership(self, calls: list[Any], *, reads_disk: bool = False) -> None:
+    def _check_ownership(self, calls: list[Any], *, reads_disk: bool = False, is_logged: bool = False) -> None:
         # A shard owns the keys that hash to its slots. A key that the object already holds need not be hashed.
         get_keys = getattr(self._object, "__rayraft_keys__", None)
         held_keys = () if get_keys is None else get_keys()
         if type(held_keys) is DiskDict and not reads_disk:  # a lookup on disk is slower than hashing
             held_keys = ()
         self.services.shard.check_ownership(
-            calls, self._key_argument_positions, self.instance.routes, self._call_names, held_keys
+            calls, self._key_argument_positions, self.instance.routes, self._call_names, held_keys, is_logged=is_logged
         )
 
     def _reject_calls_for_other_shards(self, calls: list[Any]) -> None:

@@ -90,5 +90,5 @@ class CommandRunner(CommandTarget, Protocol):
     def version(self) -> int:
         """The number of upgrades that led to the current class."""
 
-    def decode_packet_calls(self, packet: bytes) -> list[Any]:
+    def decode_packet_calls(self, packet: bytes, *, is_logged: bool = False) -> list[Any]:
         """Raise if `apply` would reject the packet as a whole."""

@@ -6,10 +6,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from rayraft.errors import BadCall
+from rayraft.errors import BadCall, ClassNotLoadable
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.api.change_feed import Poll
-from rayraft.machine.calls import FENCED_CALL_METHOD, KEYED_CALL_METHOD, decode_msgpack_call, load_call
+from rayraft.machine.calls import FENCED_CALL_METHOD, KEYED_CALL_METHOD, Call, decode_msgpack_call, load_call
+from rayraft.machine.code.classes import not_loadable_error
 from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.sharding.moves.state import MoveState
 from rayraft.machine.sharding.routes import (
@@ -21,7 +22,8 @@ from rayraft.machine.sharding.routes import (
     lookup_by_key_slot,
     slot_for_key,
 )
-from rayraft.machine.wire.requests import ACTOR_RULES
+from rayraft.machine.streamed_queries import STREAMED_QUERY
+from rayraft.machine.wire.requests import ACTOR_RULES, RECOVERY_RULES
 
 if TYPE_CHECKING:
     from rayraft.machine.formats.moves import SlotIndex
@@ -235,16 +237,22 @@ class Shard:
         routes: Mapping[str, Route],
         names: Mapping[ModuleAndName, type],
         held: Container[Any],
+        *,
+        is_logged: bool = False,
     ) -> None:
         """Raise `Elsewhere` unless this shard owns all keys in a packet. Unwrap broadcast calls in place.
 
         ``positions`` maps each single-key method to its `Route.key_position`. Outside a reshard, ``held`` is a subset
         of the keys that this shard owns.
+
+        A call that this node cannot unpickle has unknown keys, and normally stops the node when it runs. After a
+        streamed query it may never run, so if the packet ``is_logged``, this raises ClassNotLoadable at once.
         """
         try:
             keys = [call[positions[call[0]]] for call in calls]
         except IndexError, KeyError, TypeError:  # a call is pickled or does not have exactly one key
             keys = []
+            must_load = False
             for number, call in enumerate(calls):
                 method = call[0] if type(call) is list and len(call) > 1 else ""
                 if 0 < (position := positions.get(method, 0)) < len(call):
@@ -256,8 +264,10 @@ class Shard:
                         if call[1] in (self.last_move, THIS_SHARD_ONLY)
                         else [STALE_BROADCAST_CALL]
                     )
+                elif method == STREAMED_QUERY:  # it checks its own key when it runs
+                    must_load = is_logged and APPLY_CONTEXT.rules >= RECOVERY_RULES
                 else:
-                    keys += self._decode_keys(calls, number, routes, names)
+                    keys += self._decode_keys(calls, number, routes, names, must_load=must_load)
         is_idle = self.index is None and self.row_index is None and not self.is_resharding
         try:
             if is_idle and all(map(held.__contains__, keys)):  # three times faster than hashing to slots
@@ -279,20 +289,29 @@ class Shard:
                 self.index.add(slot_for_key(key), key)
 
     def _decode_keys(
-        self, calls: list[Any], number: int, routes: Mapping[str, Route], names: Mapping[ModuleAndName, type]
+        self,
+        calls: list[Any],
+        number: int,
+        routes: Mapping[str, Route],
+        names: Mapping[ModuleAndName, type],
+        *,
+        must_load: bool,
     ) -> list[Any]:
         """Return the keys of a pickled or multi-key call, and leave the decoded call in ``calls``."""
         unshipped: list[ModuleAndName] = []
+        load = _load_validated_call if must_load else load_call
         try:
-            call = load_call(calls[number], names, unshipped=unshipped)
+            call = load(calls[number], names, unshipped=unshipped)
             if not unshipped:  # otherwise it updates these classes, which must wait until it runs
                 calls[number] = call
             if call.method == KEYED_CALL_METHOD and not APPLY_CONTEXT.predates(ACTOR_RULES):
-                call = load_call(decode_msgpack_call(call.args[-1]), names)
+                call = load(decode_msgpack_call(call.args[-1]), names)
             if call.method == FENCED_CALL_METHOD:
-                call = load_call(decode_msgpack_call(call.args[2]), names)
-        except BaseException:  # running the call raises this again for the caller
-            return []
+                call = load(decode_msgpack_call(call.args[2]), names)
+        except BaseException as error:
+            if must_load and isinstance(error, ClassNotLoadable):
+                raise
+            return []  # running the call raises this again for the caller
         if (route := find_route(routes, call.method)) is None:
             return []
         keys = route.all_keys(call.args, call.kwargs)
@@ -305,3 +324,15 @@ class Shard:
     def _note_call_without_keys(self) -> None:
         if self.row_index is not None:
             self.row_index.touch_all()
+
+
+def _load_validated_call(
+    item: Any, names: Mapping[ModuleAndName, type], *, unshipped: list[ModuleAndName] | None = None
+) -> Call:
+    """Like `load_call`, for a call that the leader could unpickle, so that a failure is this node's own."""
+    try:
+        return load_call(item, names, unshipped=unshipped)
+    except BadCall:  # this does not depend on the node
+        raise
+    except Exception as error:  # unpickling may raise anything
+        raise not_loadable_error("the arguments of a command cannot be unpickled", error) from error

@@ -49,7 +49,7 @@ class CallByCallMachine:
     def apply(self, packet: bytes) -> bytes:
         request = self._packets.index(bytes(packet), self._next_request_position)
         self._next_request_position = request + 1
-        self._commands.decode_packet_calls(packet)  # raises if `apply` would
+        self._commands.decode_packet_calls(packet, is_logged=True)  # raises if `apply` would
         results: list[Any] = []
         self.tracebacks = {}
         for number, call in enumerate(unpack_calls(packet)):
