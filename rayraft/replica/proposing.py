@@ -11,8 +11,16 @@ from msgspec.structs import replace
 
 from rayraft.machine.calls import KEY_PROBE, KEYED_CALL_METHOD, PICKLE_PREFIX
 from rayraft.machine.sessions import SessionTable
+from rayraft.machine.streamed_queries import decline_queries
 from rayraft.machine.validation import RequestValidator
-from rayraft.machine.wire.requests import Fragment, Status, encode_trimmed_batch, not_leader_reply, reply
+from rayraft.machine.wire.requests import (
+    RECOVERY_RULES,
+    Fragment,
+    Status,
+    encode_trimmed_batch,
+    not_leader_reply,
+    reply,
+)
 from rayraft.raft.raft import Raft
 from rayraft.raft.types import NodeId
 from rayraft.replica.admission import Admission, ReplyCallback
@@ -182,6 +190,11 @@ class Proposer:
         now = self._clock()
         execution = self._replay_check.take_record()  # the outcomes of earlier entries, for the check of a replay
         batch = self._log_time.new_batch(now, requests, execution)
+        # Older rules make a streamed query fail. A client's probe may be out of date: the rules fall when the group is
+        # restored or replaced, or gets an older member.
+        if batch.rules < RECOVERY_RULES and isinstance(requests, list):
+            requests = [*map(decline_queries, requests)]
+            batch = replace(batch, requests=requests)
         max_bytes = self._config.max_entry_bytes
         if not isinstance(requests, list) or len(requests) <= 1 or sum(map(len, requests)) <= max_bytes:
             return [encode_trimmed_batch(batch)]

@@ -72,6 +72,12 @@ def test_a_halted_leader_is_not_compared_with_the_archive() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("seed", [1799507324, 1799507356], ids=["missing module", "restored group"])
+def test_streamed_queries_get_the_right_replies_after_a_fault(seed: int) -> None:
+    assert run([seed], MIXED).report_field_sums["acknowledged"] > 0
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("nodes", [1, 2, 3, 4, 5, 7])
 def test_invariants_hold_for_groups_of_one_to_seven_nodes(nodes: int, seeds: Seeds) -> None:
     for seed in seeds(2, soak=12):
