@@ -102,7 +102,7 @@ class DivergenceCheck:
     _config: ReplicaConfig
     _raft: Raft
     _digests: StateDigests
-    _check_loading: Callable[[BinaryIO], None]  # `ReplicatedMachine.check_loading`
+    _check_loading: Callable[[BinaryIO], None]  # passes the object in a snapshot to `StateDigests.check_loading`
     _results: ResultChain
     _queries: QueryTarget
     _store: LogStore
