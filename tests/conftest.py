@@ -32,6 +32,7 @@ pytest_plugins = [
     "tests.skips",
     "tests.soak",
     "tests.stalls",
+    "tests.timings",
     "tests.leaks",
     "tests.node_failures" if find_spec("ray") else "tests.without_ray",
 ]
@@ -137,7 +138,23 @@ def light_ray(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture(scope="session")
-def ray_cluster() -> Iterator[None]:
+def _worker_forks() -> Iterator[Path]:
+    """The directory of `tests/worker_site/worker_forks.py`. The paths of sockets must be short."""
+    with tempfile.TemporaryDirectory(prefix="forks-", dir="/tmp") as directory:
+        yield Path(directory)
+
+
+@pytest.fixture
+def real_workers(ray_cluster: None, _worker_forks: Path) -> Iterator[None]:
+    """The shared Ray starts new workers as Ray does, each with its own imports and its exact hash seed."""
+    paused = _worker_forks / "paused"
+    paused.touch()
+    yield
+    paused.unlink()
+
+
+@pytest.fixture(scope="session")
+def ray_cluster(_worker_forks: Path) -> Iterator[None]:
     import ray
 
     from tests.ray.local_machines import retry_startup
@@ -147,6 +164,8 @@ def ray_cluster() -> Iterator[None]:
             patch.setenv(name, value)
         with pytest.MonkeyPatch.context() as starting_ray:
             starting_ray.setenv("PYTHONPATH", str(WORKER_SITE), prepend=os.pathsep)
+            if sys.platform == "linux":
+                starting_ray.setenv("WORKER_FORKS", str(_worker_forks))
             # Run Ray's agents as they run without `ray[default]`: they start sooner, and collect no statistics.
             starting_ray.setattr(ray._private.utils, "get_dashboard_dependency_error", ImportError, raising=False)
             silent = {"include_dashboard": False, "log_to_driver": False, "logging_level": logging.ERROR}

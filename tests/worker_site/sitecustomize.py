@@ -55,8 +55,20 @@ def skip_worker_setup() -> None:
         os.execve(python, [python, *arguments], os.environ | variables)
 
 
+def may_fork() -> bool:
+    """Return whether this worker may be forked. ``WORKER_FORKS`` is the directory of the servers' sockets."""
+    directory = os.environ.get("WORKER_FORKS")
+    if directory is None or "UNMODIFIED_WORKER" in os.environ:
+        return False
+    return not os.path.exists(f"{directory}/paused")
+
+
 if sys.argv[0].endswith("/ray/_private/workers/setup_worker.py"):
     skip_worker_setup()
+if sys.argv[0].endswith("/ray/_private/workers/default_worker.py") and may_fork():
+    from worker_forks import stand_in_for_worker
+
+    stand_in_for_worker(os.environ["WORKER_FORKS"])
 if "WITHOUT_RAY_DASHBOARD" in os.environ:
     sys.modules["ray.dashboard.optional_deps"] = None  # Ray then starts its agents as it does without `ray[default]`
 if is_started_by_ray() and "UNMODIFIED_WORKER" not in os.environ:
