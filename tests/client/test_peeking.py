@@ -7,9 +7,7 @@ from typing import Any, ClassVar
 import pytest
 
 import rayraft
-from rayraft.client import peeking
 from rayraft.client.handle import client_of
-from rayraft.machine import objects
 from rayraft.machine.calls import encode_call
 from rayraft.machine.sharding.routes import PEEK_QUERY
 from rayraft.testing import Sandbox
@@ -71,11 +69,11 @@ def test_a_peek_that_reaches_the_log_does_not_run_there_and_is_sent_again(
     shelf = sandbox.start(Shelf)
     call = encode_call(PEEK_QUERY, (lambda state: 1 / 0,), {})
     replies = [client_of(shelf).call(call, 10.0, reads=None, owner=None), (7,)]
-    monkeypatch.setattr(peeking, "_send", lambda query, function: replies.pop(0))
+    monkeypatch.setattr(rayraft.Handle, "_method", lambda self, name: lambda function: replies.pop(0))
     assert rayraft.peek(shelf) == 7
 
 
-def test_refusals_name_a_remedy(sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_refusals_name_a_remedy(sandbox: Sandbox) -> None:
     store = sandbox.start(rayraft.KeyValue)
     with pytest.raises(rayraft.BadCall, match=r"rayraft\.iterate"):
         rayraft.peek(store)
@@ -83,6 +81,3 @@ def test_refusals_name_a_remedy(sandbox: Sandbox, monkeypatch: pytest.MonkeyPatc
         rayraft.peek(store, "items")  # type: ignore[arg-type]
     with pytest.raises(rayraft.BadCall, match="needs a handle"):
         rayraft.peek("shelf")
-    monkeypatch.setattr(objects, "PEEK_QUERY", "unknown to an older node")
-    with pytest.raises(rayraft.BadCall, match="rayraft restart"):
-        rayraft.peek(sandbox.start(Shelf))

@@ -41,14 +41,14 @@ class Numbering:
         self.numbers[key] = self.last
 
 
-def log_of_a_move(cls: type = Numbering, rules: int = RESHARD_RULES - 1) -> list[Entry]:
+def log_of_a_move(rules: int = RESHARD_RULES - 1) -> list[Entry]:
     """Return what a leader logs for two rows, between which a move begins."""
     with patch.object(LogTime, "shared_rules", lambda self: rules):
-        return _log_of_a_move(cls)
+        return _log_of_a_move()
 
 
-def _log_of_a_move(cls: type) -> list[Entry]:
-    group = Group(cls, voters=(1,))
+def _log_of_a_move() -> list[Entry]:
+    group = Group(Numbering, voters=(1,))
     leader = group.elect()
     leader.log_time.start()
     caller = Caller(group, leader)

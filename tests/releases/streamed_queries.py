@@ -9,7 +9,7 @@ import msgspec
 
 from rayraft.machine.calls import encode_call
 from rayraft.machine.keyvalue import KeyValue
-from rayraft.machine.streamed_queries import MAX_RESULT_SIZE, STREAM_PROBE, to_streamed
+from rayraft.machine.streamed_queries import MAX_RESULT_SIZE, STREAMED_QUERY, to_streamed
 from rayraft.machine.wire.requests import LATEST_RULES, encode_request
 from tests.machine.support import Log, replicated
 
@@ -36,7 +36,7 @@ def make() -> Sample:
     log = Log(machine := replicated(KeyValue))
     log.rules = LATEST_RULES
     session = log.open_session()
-    packets = [[STREAM_PROBE, to_streamed(encode_call("contains", ("a",), {}))]]
+    packets = [[encode_call(STREAMED_QUERY, (), {}), to_streamed(encode_call("contains", ("a",), {}))]]
     for size in (MAX_RESULT_SIZE, MAX_RESULT_SIZE + 1):
         values = ["x" * size, b"x" * size, [None] * size, ["x" * (size - 1)], {"k": "x" * (size - 3)}]
         packets += map(put_and_get, values)

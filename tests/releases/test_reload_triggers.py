@@ -25,6 +25,16 @@ NO_TRIGGERS = ReloadTriggers((), ())
 OLD_FIELD_COUNT = 8  # of a batch in 1.1.0
 
 
+def with_triggers(entries: list[Entry], triggers: ReloadTriggers) -> list[Entry]:
+    """Return the entries as leaders from 1.2.0 to 3.0.0 logged them under older rules."""
+    return [
+        replace(entry, data=encode_batch(replace(decode_batch(entry.data), reload_triggers=triggers)))
+        if entry.kind is EntryKind.COMMAND
+        else entry
+        for entry in entries
+    ]
+
+
 def as_in_1_1_0(entries: list[Entry]) -> list[Entry]:
     return [
         replace(entry, data=encode_batch(msgspec.msgpack.decode(entry.data)[:OLD_FIELD_COUNT]))
@@ -35,16 +45,14 @@ def as_in_1_1_0(entries: list[Entry]) -> list[Entry]:
 
 
 def test_replay_reloads_if_the_leader_did(monkeypatch: pytest.MonkeyPatch) -> None:
-    entries = log_of_a_move()
+    entries = with_triggers(log_of_a_move(), reload_triggers.scan_triggers(Numbering))
     monkeypatch.setattr(reload_triggers, "scan_triggers", lambda cls: NO_TRIGGERS)
     assert replay(entries).services.owner.numbers == RELOADED
     assert replay(as_in_1_1_0(entries)).services.owner.numbers == NOT_RELOADED, "the scan answers differently"
 
 
-def test_replay_does_not_reload_unless_the_leader_did(monkeypatch: pytest.MonkeyPatch) -> None:
-    with monkeypatch.context() as patch:
-        patch.setattr(reload_triggers, "scan_triggers", lambda cls: NO_TRIGGERS)
-        entries = log_of_a_move(type("Unscanned", (Numbering,), {}))
+def test_replay_does_not_reload_unless_the_leader_did() -> None:
+    entries = with_triggers(log_of_a_move(), NO_TRIGGERS)
     assert replay(entries).services.owner.numbers == NOT_RELOADED
     assert replay(as_in_1_1_0(entries)).services.owner.numbers == RELOADED, "the scan answers differently"
 
@@ -64,13 +72,8 @@ def test_current_rules_reload_without_triggers_or_a_scan(monkeypatch: pytest.Mon
 
 
 def test_node_that_ignores_the_triggers_reaches_the_same_state() -> None:
-    entries = log_of_a_move()
+    entries = with_triggers(log_of_a_move(), reload_triggers.scan_triggers(Numbering))
     assert replay(as_in_1_1_0(entries)).digest() == replay(entries).digest()
-
-
-def test_leader_survives_a_class_that_it_cannot_scan(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reload_triggers, "scan_triggers", lambda cls: 1 / 0)
-    assert decode_batch(log_of_a_move(type("Unscanned", (Numbering,), {}))[-1].data).reload_triggers is None
 
 
 def test_entry_holds_both_the_triggers_and_an_execution_record() -> None:

@@ -29,10 +29,10 @@ def small_fragments(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fragmenting, "FRAGMENT_BYTES", 100)
 
 
-def started(old_nodes: int = 0, **settings: Any) -> tuple[Group, Replica, Caller]:
+def started(**settings: Any) -> tuple[Group, Replica, Caller]:
     group = Group(**settings)
     leader = group.elect()
-    for replica in [*group.followers()[old_nodes:], leader]:
+    for replica in group.replicas.values():
         replica.log_time.start()
     group.rest()
     return group, leader, Caller(group, leader)
@@ -61,12 +61,11 @@ def values(group: Group) -> list[Any]:
     return [replica.machine.services.owner.get("k") for replica in group.replicas.values()]
 
 
-@pytest.mark.parametrize("old_nodes", [0, 1])
-def test_request_is_split_only_if_every_member_can_reassemble_it(old_nodes: int) -> None:
-    group, leader, caller = started(old_nodes)
+def test_large_request_is_split() -> None:
+    group, leader, caller = started()
     caller.run(leader, "put", "k", LARGE)
     assert values(group) == [LARGE] * 3
-    assert (largest_entry(leader) > 200) == bool(old_nodes)
+    assert largest_entry(leader) <= 200
 
 
 def test_only_other_sessions_overtake_a_large_request() -> None:

@@ -7,12 +7,14 @@ from typing import Any
 import pytest
 
 import rayraft
-from rayraft.machine.wire.requests import LATEST_RULES
+from rayraft.machine.wire.requests import OLDEST_WRITTEN_RULES
+from rayraft.replica import Replica
 from rayraft.testing import Sandbox
 from tests.machine.support import Log, for_both_stores, replicated, saved, value
 from tests.replica.support import Caller, Group
 
 HOUR = timedelta(hours=1)
+NEWER_RULES = OLDEST_WRITTEN_RULES + 1
 
 
 class Cart:
@@ -77,48 +79,34 @@ def test_entries_without_rules_replay_unchanged() -> None:
         value(log.send(session, 2, "schedule", HOUR))
 
 
-def test_rules_wait_for_every_member_and_then_outlast_an_absent_one() -> None:
+def rules_of_next_entry(group: Group, leader: Replica) -> int:
+    Caller(group, leader).run(leader, "schedule", HOUR)
+    return leader.machine.sessions.rules
+
+
+def test_newer_rules_wait_for_every_member_and_then_outlast_an_absent_one() -> None:
     group = Group(Shop)
+    for replica in group.replicas.values():
+        replica.raft.rules = OLDEST_WRITTEN_RULES
     leader = group.elect()
-    caller = Caller(group, leader)
     for replica in [leader, *group.followers()]:
-        with pytest.raises(rayraft.BadCall):
-            caller.run(leader, "schedule", HOUR)
-        replica.log_time.start()
+        assert rules_of_next_entry(group, leader) == OLDEST_WRITTEN_RULES
+        replica.raft.rules = NEWER_RULES
         group.rest(3)
-    assert caller.run(leader, "schedule", HOUR) == 1
+    assert rules_of_next_entry(group, leader) == NEWER_RULES
     group.isolate_leader()
-    assert caller.run(group.elect(), "schedule", HOUR) == 2
+    assert rules_of_next_entry(group, group.elect()) == NEWER_RULES
     restored = replicated(Shop)
     restored.restore(io.BytesIO(saved(leader.machine)))  # type: ignore[arg-type]
-    assert restored.sessions.rules == LATEST_RULES
+    assert restored.sessions.rules == NEWER_RULES
 
 
-def test_new_group_keeps_the_latest_rules_through_a_restart_even_if_a_member_never_answers() -> None:
+def test_member_that_has_never_answered_supports_the_oldest_written_rules() -> None:
     group = Group(Shop)
-    leader = group.elect()
-    voters = list(leader.raft.progress)
-    failed, survivor = group.followers()
-    group.kill(failed.raft.id)
-    leader.raft.progress[failed.raft.id].rules = None
-    for replica in (leader, survivor):
-        replica.log_time.start()
-    group.rest(3)
-    assert leader.log_time.shared_rules() == 0
-    last_index = leader.raft.log.last
-    assert not leader.proposer.log_rules(voters, LATEST_RULES)
-    group.until(lambda: leader.proposer.log_rules(voters, LATEST_RULES))
-    assert leader.raft.log.last == last_index + 1
-
-    for node in (leader.raft.id, survivor.raft.id):
-        group.kill(node)
-        group.start(node)
-        group[node].log_time.start()
-    leader = group.elect()
-    group.rest(3)
-    assert leader.raft.progress[failed.raft.id].rules is None
-    assert Caller(group, leader).run(leader, "schedule", HOUR) == 1
-    assert leader.machine.sessions.rules == LATEST_RULES
+    for replica in group.replicas.values():
+        replica.raft.rules = NEWER_RULES
+    group.cut = {3}
+    assert rules_of_next_entry(group, group.elect(1, 2)) == OLDEST_WRITTEN_RULES
 
 
 @for_both_stores

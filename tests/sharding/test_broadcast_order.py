@@ -13,7 +13,6 @@ from rayraft.machine.calls import encode_call
 from rayraft.machine.sharding.moves.commands import BEGIN_SENDING, DECIDE_MOVE
 from rayraft.machine.sharding.routes import slot_for_key
 from rayraft.machine.sharding.routing_table import HOLD_TABLE
-from rayraft.machine.wire.requests import FRAGMENT_RULES
 from rayraft.sharding.handle import ShardedHandle
 from rayraft.sharding.operations import ShardCommand
 from tests.client.support import WAIT_TIMEOUT
@@ -141,11 +140,6 @@ def test_hold_of_a_dead_client_expires_and_an_unsettled_table_grants_none(diary:
     assert holds() == 1
     diary.groups[0].log.commit(time=5_001)
     assert holds() == 0
-
-
-def test_command_to_shards_with_older_nodes_needs_no_hold(diary: Spread) -> None:
-    diary.groups[0].log.rules = FRAGMENT_RULES
-    assert (diary.handle().sign(), notes(diary)) == (len(PEOPLE), {(0, -1)})
 
 
 @pytest.fixture

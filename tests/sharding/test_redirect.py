@@ -15,7 +15,7 @@ from rayraft.client.process.provider import ClientProvider
 from rayraft.errors import BadCall, ClientClosed, CommandTimeout, NoSuchGroup
 from rayraft.machine.sharding.routes import slot_for_key
 from rayraft.machine.wire.archived_calls import ENVELOPE_PREFIX, ArchivedCall, envelop
-from rayraft.machine.wire.requests import SHARDED_ONLINE_REPLY, Consistency, consistency_of
+from rayraft.machine.wire.requests import Consistency, consistency_of
 from rayraft.sharding.handle import ShardedHandle
 from rayraft.sharding.operations import ShardCommand
 from rayraft.sharding.redirect import redirect_when_sharded
@@ -51,14 +51,6 @@ def unaware(diary: Spread, connect: Any = None) -> Any:
 
 def stop(group: Any) -> None:
     group._on_request = group._on_query = lambda node, data, done: done(ConnectionError("the shard has stopped"))
-
-
-def test_handle_follows_the_rejection_of_a_node_of_the_previous_release(
-    diary: Spread, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("rayraft.machine.sessions.WRONG_SHARD_REPLY", SHARDED_ONLINE_REPLY)
-    kv = unaware(diary)
-    assert [kv.note(who, 1) for who in PEOPLE] == [2] * len(PEOPLE)
 
 
 def test_calls_in_flight_apply_once_and_in_order(seeds: Seeds) -> None:

@@ -17,8 +17,8 @@ from rayraft.errors import ClientClosed
 from rayraft.machine.calls import decode_call
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.keyvalue_disk import DiskKeyValue
-from rayraft.machine.streamed_queries import MAX_RESULT_SIZE, STREAMED_QUERY
-from rayraft.machine.wire.requests import NEW_SESSION, RECOVERY_RULES, request_commands
+from rayraft.machine.streamed_queries import MAX_RESULT_SIZE
+from rayraft.machine.wire.requests import LATEST_RULES
 from tests.client.support import WAIT_TIMEOUT, Call, FlakyGroup, Scripted, Store, access_to
 from tests.support import until
 
@@ -28,9 +28,9 @@ LARGE = "x" * (MAX_RESULT_SIZE + 1)
 class SteppedStore:
     """A `KeyValue` that serves a request only when the test says so."""
 
-    def __init__(self, rules: int) -> None:
+    def __init__(self) -> None:
         self.store = Store()
-        self.store.log.rules = rules
+        self.store.log.rules = LATEST_RULES
         self.endpoints = Scripted()
         self.kv = Handle(access_to(Client(self.endpoints, ClientConfig(attempt_timeout=WAIT_TIMEOUT))), self.store)
 
@@ -53,8 +53,8 @@ class SteppedStore:
 
 
 @contextmanager
-def probed_store(rules: int = RECOVERY_RULES) -> Iterator[SteppedStore]:
-    s = SteppedStore(rules)
+def connected_store() -> Iterator[SteppedStore]:
+    s = SteppedStore()
     with s.kv as kv:
         assert s.serve(kv.put.remote("a", 0), kv.get.remote("a")) == [None, 0]
         yield s
@@ -65,7 +65,7 @@ def alternate(kv: Handle, values: list[Any]) -> list[rayraft.Result]:
 
 
 def test_alternating_calls_share_requests() -> None:
-    with probed_store() as s:
+    with connected_store() as s:
         start = len(s.endpoints.seen)
         values = [1, "b", [2], {"c": 3}, (4, 5), None] * 10
         assert s.serve(*alternate(s.kv, values))[1::2] == values
@@ -80,38 +80,30 @@ def test_tasks_share_requests() -> None:
     async def main() -> list[rayraft.Result]:
         return await asyncio.gather(*(task for n in range(5) for task in (send(s.kv.put, n), send(s.kv.get))))
 
-    with probed_store() as s:
+    with connected_store() as s:
         start = len(s.endpoints.seen)
         assert s.serve(*asyncio.run(main()))[1::2] == [*range(5)]
         assert set(s.kinds_since(start)) == {"submit"}
 
 
 def test_query_without_pending_commands_stays_out_of_the_log() -> None:
-    with probed_store() as s:
+    with connected_store() as s:
         s.serve(*alternate(s.kv, [1, 2]))
         start = len(s.endpoints.seen)
         assert s.serve(s.kv.get.remote("a"), s.kv.contains.remote("b")) == [2, False]
         assert set(s.kinds_since(start)) == {"query"}
 
 
-def test_group_with_older_rules_gets_only_the_probe() -> None:
-    with probed_store(RECOVERY_RULES - 1) as s:
-        assert s.serve(*alternate(s.kv, [1, 2, 3]))[1::2] == [1, 2, 3]
-        requests = [call for call in s.endpoints.seen if call.kind == "submit" and call.header.session != NEW_SESSION]
-        calls = [decode_call(call) for request in requests for call in request_commands(request.data)]
-        assert [call.args for call in calls if call.method == STREAMED_QUERY] == [()]
-
-
 @pytest.mark.parametrize("values", [[LARGE], [1, LARGE], [LARGE, 1], [1, LARGE, 2, LARGE + "y", 3]], ids=len)
 def test_declined_query_keeps_its_place(values: list[Any]) -> None:
-    with probed_store() as s:
+    with connected_store() as s:
         results = [*alternate(s.kv, values), s.kv.increment.remote("n"), s.kv.put.remote("a", "last")]
         assert s.serve(*results) == [result for value in values for result in (None, value)] + [1, None]
         client_of(s.kv).check_invariants()
 
 
 def test_command_after_the_reply_waits_for_the_declined_query() -> None:
-    with probed_store() as s:
+    with connected_store() as s:
         _, large = alternate(s.kv, [LARGE])
         while (call := s.next()).kind == "submit":
             s.store.serve(call)
@@ -124,7 +116,7 @@ def test_command_after_the_reply_waits_for_the_declined_query() -> None:
 
 
 def test_closing_fails_the_rest_of_a_declined_request() -> None:
-    with probed_store() as s:
+    with connected_store() as s:
         *_, last = alternate(s.kv, [LARGE, 1])
         while (call := s.next()).kind == "submit":
             s.store.serve(call)
@@ -134,7 +126,7 @@ def test_closing_fails_the_rest_of_a_declined_request() -> None:
 
 
 def test_drained_queries_are_ordinary_ones_in_their_places() -> None:
-    with probed_store() as s:
+    with connected_store() as s:
         client = client_of(s.kv)
         client.sender.halted = True
         alternate(s.kv, [1, 2])
@@ -144,7 +136,7 @@ def test_drained_queries_are_ordinary_ones_in_their_places() -> None:
 
 
 class Subclass(KeyValue):
-    """A user's class, to which a store may be upgraded after the probe."""
+    """A user's class, to which a store may be upgraded after a client has connected."""
 
 
 @pytest.mark.long
@@ -153,7 +145,7 @@ class Subclass(KeyValue):
 def test_order_survives_retries_and_new_leaders(cls: type, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streaming.QueryStreaming, "is_on", lambda *_: True)
     group = FlakyGroup(seed, machine=cls)
-    group.log.rules = RECOVERY_RULES
+    group.log.rules = LATEST_RULES
     client = Client(group, ClientConfig(backoff=0.001, max_backoff=0.002, packet_calls=7))
     with Handle(access_to(client), Store()) as kv:
         values = [f"{number}{LARGE if number % 9 == 4 else ''}" for number in range(40)]

@@ -26,7 +26,6 @@ from rayraft.ray.sharding.upgrading import upgrade_shards
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.startup import plan
 from rayraft.ray.startup.stored_code import reconcile_code
-from rayraft.ray.wire import PROTOCOL_VERSION
 
 SLOW_SECONDS, DEADLINE_SECONDS = 100.0, 120.0
 
@@ -120,9 +119,7 @@ def slow_group(monkeypatch: pytest.MonkeyPatch, delay: float) -> Mock:
     monkeypatch.setattr(upgrades, "read_attached_sources", lambda founding: None)
     monkeypatch.setattr(upgrades, "call_node", Mock())
     report = Mock(NodeReport, node_id=1, version=1, machine="Edited", replica=None)
-    group = Mock(quick_reports=lambda: {1: report}, leader_report=lambda timeout_s: (report, None))
-    group._protocol_of.return_value = PROTOCOL_VERSION
-    return group
+    return Mock(quick_reports=lambda: {1: report}, leader_report=lambda timeout_s: (report, None))
 
 
 def start_edited(group: Mock, origin: Origin, stuck: str = "") -> None:

@@ -4,7 +4,6 @@ import os
 from collections.abc import Iterable, Iterator
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import cloudpickle
@@ -14,16 +13,14 @@ import ray
 import rayraft
 from rayraft.archive.inspection import describe_archive
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.wire.requests import AGREEMENT_RULES, LATEST_RULES
+from rayraft.machine.wire.requests import LATEST_RULES
 from rayraft.raft.types import Configuration, Entry, EntryKind
 from rayraft.ray.admin.archive import open_chain
 from rayraft.ray.discovery.names import list_groups
-from rayraft.ray.dispatch import call_node
 from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeSpec, NodeState
 from rayraft.ray.startup.initial_class import make_blank_machine
-from rayraft.ray.startup.launch import construct_once, should_construct_once, supported_rules
-from rayraft.ray.wire import OLDEST_PROTOCOL, PROTOCOL_VERSION
+from rayraft.ray.startup.launch import construct_once, should_construct_once
 from rayraft.storage import initial_state
 from rayraft.testing import Sandbox
 from tests.support import until
@@ -113,18 +110,6 @@ def test_initial_state_has_the_rules_that_all_nodes_support(nodes: Nodes) -> Non
     construct_once(nodes.call, "c", Configuration(voters=VOTERS), LATEST_RULES)
     nodes.call(VOTERS, "seal")
     assert nodes[2].lifecycle.running_loop().run(lambda replica: replica.machine.sessions.rules) == LATEST_RULES
-
-
-def test_new_group_gets_the_latest_rules_unless_a_node_is_of_the_previous_release() -> None:
-    current: Any = SimpleNamespace(protocol=PROTOCOL_VERSION)
-    previous: Any = SimpleNamespace(protocol=OLDEST_PROTOCOL)
-    assert supported_rules([current, current]) == LATEST_RULES
-    assert supported_rules([current, previous]) == AGREEMENT_RULES
-
-
-def test_new_built_in_group_has_logged_its_rules_before_any_write(start_group: Any) -> None:
-    cluster = start_group(rayraft.KeyValue, "unwritten", nodes=1, supervise=False).cluster
-    assert ray.get(call_node(cluster.actor(1), "log_rules", (1,), LATEST_RULES)) is True  # so it had nothing to do
 
 
 def test_start_resolves_references_and_refuses_changed_arguments(start_group: Any, tmp_path: Path) -> None:

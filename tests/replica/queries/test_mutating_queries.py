@@ -67,17 +67,6 @@ def test_change_is_undone_and_every_node_learns_to_redirect_the_query(group: Gro
         assert each.machine.services.owner.counts == {"here": {"ann": 3, "carl": 0}}
 
 
-def test_group_with_an_older_node_refuses_the_query(group: Group) -> None:
-    leader = group.elect()
-    leader.raft.rules = 5
-    answers = ask(leader, "votes_for", "here", "bob")
-    group.until(lambda: answers)
-    group.rest()
-    assert b"Upgrade all nodes" in answers[0]
-    assert leader.machine.services.owner.counts == {"here": {"ann": 3}}
-    assert not leader.machine.services.writers
-
-
 def test_divergence_makes_commands_of_the_queries_that_were_not_checked(
     group: Group, monkeypatch: pytest.MonkeyPatch
 ) -> None:
