@@ -14,7 +14,8 @@ import pytest
 import rayraft
 from rayraft.cli import job_guard
 from rayraft.cli.guarded_job import GUARD_COMMAND, guarded_job
-from rayraft.client.process.identity import has_exited, process_name
+from rayraft.client.process.identity import process_name, process_state
+from rayraft.util.process_state import ProcessState
 from tests.macos.support import ROOT, without_linux
 from tests.support import until
 
@@ -114,10 +115,10 @@ def test_lock_holding_process_waits_for_the_job_to_exit_after_the_cli_is_killed(
     locked = start()
     kill(locked.front.pid, signal.SIGKILL)
     assert locked.line() == "terminated"
-    assert has_exited(locked.holder) is False
+    assert process_state(locked.holder) is ProcessState.RUNNING
     locked.end_daemon()
-    until(lambda: has_exited(locked.holder))
-    assert has_exited(locked.daemon)
+    until(lambda: process_state(locked.holder) is ProcessState.EXITED)
+    assert process_state(locked.daemon) is ProcessState.EXITED
 
 
 @pytest.mark.long
@@ -128,7 +129,7 @@ def test_a_process_that_ignores_sigterm_is_killed_when_the_lock_cannot_be_kept(s
     os.kill(victim, signal.SIGUSR1 if cause == "lost" else signal.SIGKILL)
     assert locked.line() == "terminated"
     assert locked.line() == ("" if cause == "killed" else "released")
-    assert has_exited(locked.daemon)
+    assert process_state(locked.daemon) is ProcessState.EXITED
     assert locked.front.wait() != 0
 
 
@@ -175,7 +176,7 @@ def test_guarded_job_does_not_start_if_the_lock_is_never_acquired(tmp_path: Path
     before = rayraft.this_process()
     with guarded_job(["touch", str(tmp_path / "ran")]):
         holder = rayraft.this_process()
-    assert has_exited(holder)
+    assert process_state(holder) is ProcessState.EXITED
     assert rayraft.this_process() == before
     assert not (tmp_path / "ran").exists()
 

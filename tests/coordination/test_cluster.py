@@ -16,8 +16,9 @@ import pytest
 import ray
 
 import rayraft
-from rayraft.client.process.identity import has_exited
+from rayraft.client.process.identity import process_state
 from rayraft.ray.machines.process_exits import query_process_exits
+from rayraft.util.process_state import ProcessState
 from rayraft.util.uptime import uptime
 from tests.cli.support import invoke
 from tests.ray.support import signal_node
@@ -213,7 +214,7 @@ def test_process_liveness_is_queried_on_the_machine_of_the_process(coord: rayraf
         text=True,
     ) as child:
         dead = child.communicate()[0].strip()
-    assert has_exited(dead)
+    assert process_state(dead) is ProcessState.EXITED
     me = rayraft.this_process()
     elsewhere = f"elsewhere/1/{'0' * 12}"
     expected = {dead: True, me: False}

@@ -10,8 +10,9 @@ import pytest
 import ray
 
 import rayraft
-from rayraft.client.process.identity import has_exited, process_name
+from rayraft.client.process.identity import process_name, process_state
 from rayraft.ray.discovery.names import NAMESPACE, actor_names
+from rayraft.util.process_state import ProcessState
 from tests.support import until
 
 pytestmark = pytest.mark.cluster
@@ -45,7 +46,7 @@ def destroy(name: str) -> None:
     for each in handles:
         ray.kill(each)
     # Ray frees the names first. Until the processes have exited, a worker can still run a step and record it.
-    until(lambda: not actors() and all(map(has_exited, processes)))
+    until(lambda: not actors() and all(process_state(each) is ProcessState.EXITED for each in processes))
 
 
 @ray.remote(num_cpus=0)

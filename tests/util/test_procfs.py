@@ -6,7 +6,8 @@ import sys
 
 import pytest
 
-from rayraft.client.process.identity import has_exited
+from rayraft.client.process.identity import process_state
+from rayraft.util.process_state import ProcessState
 from rayraft.util.procfs import read_stat
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
@@ -21,7 +22,7 @@ def test_proc_stat_is_parsed_despite_parentheses_or_bad_utf8_in_the_name(title: 
     program += "print(i.this_process(), flush=True); input()"
     with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
         assert child.stdout is not None
-        assert has_exited(child.stdout.readline().decode().strip()) is False
+        assert process_state(child.stdout.readline().decode().strip()) is ProcessState.RUNNING
         stat, own = read_stat(child.pid), read_stat(os.getpid())
         child.kill()
     assert (stat.parent, stat.threads) == (os.getpid(), 1)

@@ -14,6 +14,7 @@ from pathlib import Path
 from rayraft.util.lazy import IMPORT_TIME
 from rayraft.util.per_process import Process, current_process
 from rayraft.util.portability import IS_WINDOWS
+from rayraft.util.process_state import ProcessState
 from rayraft.util.procfs import read_stat
 
 _HAS_PROC = sys.platform == "linux"
@@ -72,20 +73,21 @@ def on_process_name_assigned(callback: Callable[[], None]) -> None:
     _name_callbacks.append(callback)
 
 
-def has_exited(process: str) -> bool | None:
-    """Return whether a process has exited, or None if it ran on another machine or before the last boot."""
+def process_state(process: str) -> ProcessState:
+    """Return whether the process with this name has exited, if this machine can tell."""
     _, number, suffix = [*process.rsplit("/", 2), "", ""][:3]
     # On Windows, signal 0 is Ctrl-C.
     if IS_WINDOWS or not number.isdecimal() or suffix[:_MACHINE_ID_DIGITS] != _machine_id():
-        return None
+        return ProcessState.UNKNOWN
     try:
         os.kill(int(number), 0)
     except ProcessLookupError:
-        return True
+        return ProcessState.EXITED
     except PermissionError:  # it exists but belongs to another user
         pass
     started = _start_time(int(number))
-    return started is not None and f"{started:x}" != suffix[_MACHINE_ID_DIGITS:]
+    is_zombie_or_reused = started is not None and f"{started:x}" != suffix[_MACHINE_ID_DIGITS:]
+    return ProcessState.EXITED if is_zombie_or_reused else ProcessState.RUNNING
 
 
 def host_of(process: str) -> str:

@@ -7,14 +7,16 @@ from typing import Any
 
 import ray
 
-from rayraft.client.process.identity import has_exited, host_of
+from rayraft.client.process.identity import host_of, process_state
 from rayraft.raft.types import NodeId
 from rayraft.ray.discovery.names import node_handle
 from rayraft.ray.machines.machine_tasks import submit_on_machine
 from rayraft.ray.machines.placement import Place
+from rayraft.util.process_state import ProcessState
 
 NODE_TIMEOUT_SECONDS = 0.5  # timeout for the group's nodes, which reply within milliseconds
 TASK_TIMEOUT_SECONDS = 8.0  # timeout for a Ray worker to start and reply
+_STATE_IN_REPLY = {ProcessState.EXITED: True, ProcessState.RUNNING: False, ProcessState.UNKNOWN: None}
 
 
 def query_process_exits(group: str, nodes: Iterable[NodeId], processes: Collection[str]) -> dict[str, bool]:
@@ -50,4 +52,4 @@ def _collect_exit_statuses(calls: Iterable[Any], count: int, timeout_s: float) -
 
 def which_ended(processes: Collection[str]) -> dict[str, bool | None]:
     """Return whether each process has exited, or None for a process that did not run on this machine."""
-    return {process: has_exited(process) for process in processes}
+    return {process: _STATE_IN_REPLY[process_state(process)] for process in processes}

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from rayraft.client.process.identity import boot_id, has_exited, process_name
+from rayraft.client.process.identity import boot_id, process_name, process_state
 from rayraft.errors import DiskFailed
 from rayraft.ray.machines.storage_checks import ancestor_arguments, is_local_disk, ray_cluster_of
 from rayraft.storage.guards.directory_lease import DirectoryLease, LeaseOwner
@@ -64,7 +64,7 @@ def holding_leases(directories: Iterable[str | Path]) -> Iterator[Callable[[], N
 def _new_directory_lease(directory: str | Path) -> DirectoryLease:
     cluster = ray_cluster_of(str(os.getpid()))
     owner = LeaseOwner(os.uname().nodename, process_name(), boot_id(), cluster.address if cluster else "")
-    return DirectoryLease(directory, owner, has_exited, shared=not is_local_disk(directory), clock=uptime)
+    return DirectoryLease(directory, owner, process_state, shared=not is_local_disk(directory), clock=uptime)
 
 
 def host_watermark_path(directory: str, identity: Identity) -> Path | None:

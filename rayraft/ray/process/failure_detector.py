@@ -9,12 +9,13 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from math import inf
 
-from rayraft.client.process.identity import has_exited
+from rayraft.client.process.identity import process_state
 from rayraft.links.hub import Connection
 from rayraft.machine.api.services import Services
 from rayraft.replica import Replica
 from rayraft.sharding.layout import known_shard_count
 from rayraft.util.backoff import Backoff
+from rayraft.util.process_state import ProcessState
 
 # Seconds between probes of a disconnected process, which may still be exiting at the first probe.
 INITIAL_BACKOFF, MAX_BACKOFF = 0.001, 1.0
@@ -83,9 +84,9 @@ class FailureDetector:
             liveness.forget_timeouts(self._services.timers.awaited_processes)
         names = self._disconnected(self._replica.awaited_processes)
         self.suspects = {name: self.suspects.get(name) or DisconnectedProcess(liveness.now) for name in names}
-        exited = {name: has_exited(name) for name in names}
-        self._replica.processes_ended([name for name, ended in exited.items() if ended])
-        self._probe_other_machines([name for name, ended in exited.items() if ended is None], now)
+        states = {name: process_state(name) for name in names}
+        self._replica.processes_ended([name for name in names if states[name] is ProcessState.EXITED])
+        self._probe_other_machines([name for name in names if states[name] is ProcessState.UNKNOWN], now)
         delay = min((suspect.backoff.next_delay() for suspect in self.suspects.values()), default=MAX_BACKOFF)
         self.next_probe = now + max(delay, PROBE_PAUSE_MULTIPLIER * (time.monotonic() - begun))
 

@@ -24,6 +24,7 @@ from rayraft.errors import DirectoryInUse, LostDisk, StorageError
 from rayraft.storage.files import private_opener, sync_directory
 from rayraft.storage.log.locking import DirectoryLock
 from rayraft.storage.space import translate_disk_errors
+from rayraft.util.process_state import ProcessState
 from rayraft.util.ticks import seconds_to_next_tick
 
 HEARTBEAT_SECONDS = 2.0
@@ -104,16 +105,16 @@ class DirectoryLease:
         self,
         directory: str | Path,
         owner: LeaseOwner,
-        has_ended: Callable[[str], bool | None],
+        process_state: Callable[[str], ProcessState],
         *,
         shared: bool,
         clock: Callable[[], float] = time.monotonic,
         sleep: Callable[[float], None] = time.sleep,
     ) -> None:
-        """``has_ended`` returns None for processes of other hosts. ``shared``: it is not a local disk of this host."""
+        """``shared`` means that the directory is not on a local disk of this host."""
         self.on_shared_file_system = shared
         self.expires_at = float("-inf")  # by ``clock``; `ensure_valid` has nothing to do before this time
-        self._directory, self._owner, self._has_process_exited = Path(directory), owner, has_ended
+        self._directory, self._owner, self._process_state = Path(directory), owner, process_state
         self._clock, self._sleep = clock, sleep
         self._generation = self._heartbeat_count = 0
         self._owner_record = b""  # the content after the heartbeat in this holder's file
@@ -159,7 +160,8 @@ class DirectoryLease:
                 return lease, False
             if first is None:
                 first, end = lease, self._clock() + REVOKE_AFTER_SECONDS
-            if lease != first or (self._has_process_exited(lease.owner.process) is False and not lease.was_file_copied):
+            is_holder_running = self._process_state(lease.owner.process) is ProcessState.RUNNING
+            if lease != first or (is_holder_running and not lease.was_file_copied):
                 raise self._in_use_error()
             if self._clock() >= end:
                 break
@@ -172,7 +174,7 @@ class DirectoryLease:
         """Return whether neither the holder of ``lease`` nor any earlier holder can still use the directory."""
         if lease.heartbeat == _PENDING:
             return False
-        if lease.is_released or self._has_process_exited(lease.owner.process):
+        if lease.is_released or self._process_state(lease.owner.process) is ProcessState.EXITED:
             return True
         # One kernel at a time mounts a local disk, so two processes that both see one cannot both have its lock.
         return lease.has_kernel_lock and self._kernel_lock is not None

@@ -16,6 +16,7 @@ from rayraft.storage.guards.directory_lease import read_lease
 from rayraft.storage.guards.identity import IDENTITY_FILE
 from rayraft.storage.json_records import decode_record, encode_record
 from rayraft.storage.space import path_exists, translate_disk_errors
+from rayraft.util.process_state import ProcessState
 
 PROVENANCE_FORMAT_VERSION = 1
 PROVENANCE_FILE = "provenance"
@@ -42,20 +43,23 @@ def read_provenance(directory: str | Path) -> Provenance:
         return Provenance(own_archives=(), may_have_twin=True)
 
 
-def record_previous_holder(directory: str | Path, has_exited: Callable[[str], bool | None]) -> None:
-    """Keep what the lease shows. Call this before taking it. ``has_exited`` returns None for other hosts' processes."""
+def record_previous_holder(directory: str | Path, process_state: Callable[[str], ProcessState]) -> None:
+    """Keep what the lease shows. Call this before taking it."""
     with translate_disk_errors(Path(directory), "reading its lease"):
         lease = read_lease(Path(directory))
     if lease is None:
         return
-    exited = has_exited(lease.owner.process)
-    if exited is False and not (lease.was_file_copied or lease.is_released):
+    holder = process_state(lease.owner.process)
+    if holder is ProcessState.RUNNING and not lease.was_file_copied and not lease.is_released:
         return  # its holder is using this very directory
+    changes: dict[str, object] = {}
+    if holder is not ProcessState.EXITED and not lease.is_released:
+        changes["may_have_twin"] = True
     # A move to another file system is a copy whose source is gone, which only the source's host can tell.
-    was_moved = bool(exited and lease.directory) and _is_gone(Path(lease.directory, IDENTITY_FILE))
-    changes: dict[str, object] = {} if exited or lease.is_released else {"may_have_twin": True}
+    source = lease.directory if holder is ProcessState.EXITED else ""
+    was_moved = source != "" and _is_gone(Path(source, IDENTITY_FILE))
     if lease.was_file_copied and not was_moved:
-        changes |= {"own_archives": (), "source": lease.directory if exited else ""}
+        changes |= {"own_archives": (), "source": source}
     _update(directory, **changes)
 
 

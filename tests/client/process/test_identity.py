@@ -6,25 +6,26 @@ import sys
 from pathlib import Path
 
 import rayraft
-from rayraft.client.process.identity import has_exited, host_of
+from rayraft.client.process.identity import host_of, process_state
+from rayraft.util.process_state import ProcessState
 
 NAME = "import rayraft.client.process.identity as i; print(i.this_process(), flush=True); input()"
 
 
-def test_has_exited_is_true_for_a_killed_process_even_before_it_is_reaped() -> None:
+def test_process_state_is_exited_for_a_killed_process_even_before_it_is_reaped() -> None:
     with subprocess.Popen(
         [sys.executable, "-c", NAME], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as child:
         assert child.stdout is not None
         name = child.stdout.readline().strip()
-        assert has_exited(name) is False
+        assert process_state(name) is ProcessState.RUNNING
         child.kill()
         os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)  # it stays in the list until somebody asks for it
-        assert has_exited(name) is True
-    assert has_exited(name) is True
+        assert process_state(name) is ProcessState.EXITED
+    assert process_state(name) is ProcessState.EXITED
 
 
-def test_has_exited_is_false_if_only_the_main_thread_has_exited() -> None:
+def test_process_state_is_running_if_only_the_main_thread_has_exited() -> None:
     """The system lists such a process as a zombie."""
     rest = "import ctypes, sys, threading; threading.Thread(target=sys.stdin.read).start(); "
     code = rest + "import rayraft.client.process.identity as i; print(i.this_process(), flush=True); "
@@ -36,19 +37,19 @@ def test_has_exited_is_false_if_only_the_main_thread_has_exited() -> None:
         name = child.stdout.readline().strip()
         while ") Z " not in Path(f"/proc/{child.pid}/stat").read_text():
             assert child.poll() is None
-        assert has_exited(name) is False
+        assert process_state(name) is ProcessState.RUNNING
         child.kill()
 
 
-def test_has_exited_is_true_if_the_pid_was_reused() -> None:
+def test_process_state_is_exited_if_the_pid_was_reused() -> None:
     me = rayraft.this_process()
-    assert has_exited(me) is False
+    assert process_state(me) is ProcessState.RUNNING
     host, number, mark = me.split("/")
     assert host_of(me) == host
-    assert has_exited(f"{host}/{number}/{mark}0") is True
+    assert process_state(f"{host}/{number}/{mark}0") is ProcessState.EXITED
 
 
-def test_has_exited_is_none_for_a_process_on_another_machine() -> None:
+def test_process_state_is_unknown_for_a_process_on_another_machine() -> None:
     host, number, mark = rayraft.this_process().split("/")
-    assert has_exited(f"{host}/{number}/{'0' * len(mark)}") is None
-    assert has_exited("ann") is None
+    assert process_state(f"{host}/{number}/{'0' * len(mark)}") is ProcessState.UNKNOWN
+    assert process_state("ann") is ProcessState.UNKNOWN

@@ -22,6 +22,7 @@ from unittest import mock
 from rayraft.errors import DirectoryInUse, StorageError
 from rayraft.storage.guards import directory_lease as lease_module
 from rayraft.storage.guards.directory_lease import DirectoryLease, LeaseOwner
+from rayraft.util.process_state import ProcessState
 
 RUN_SECONDS = 120.0
 LOG_LOCK = "LOCK"
@@ -164,7 +165,7 @@ class World:
         lease = DirectoryLease(
             "node-1",
             LeaseOwner(host.name, process.name, f"{host.name}/{process.boot}"),
-            self._has_exited,
+            self._process_state,
             shared=not host.is_file_server,
             clock=lambda: self._now * host.clock_rate,
             sleep=self._sleep,
@@ -195,11 +196,11 @@ class World:
         lock.locked_by = process
         return lock
 
-    def _has_exited(self, name: str) -> bool | None:
+    def _process_state(self, name: str) -> ProcessState:
         other, own = self._processes.get(name), self._current
         if other is None or (other.host, other.boot, other.container) != (own.host, own.boot, own.container):
-            return None
-        return other.has_exited
+            return ProcessState.UNKNOWN
+        return ProcessState.EXITED if other.has_exited else ProcessState.RUNNING
 
     def _run_next(self) -> None:
         if not self._queue:

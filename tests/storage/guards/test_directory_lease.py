@@ -4,6 +4,7 @@ import contextlib
 import shutil
 import subprocess
 import sys
+from collections import defaultdict
 from collections.abc import Callable
 from pathlib import Path
 from subprocess import PIPE
@@ -21,6 +22,7 @@ from rayraft.storage.guards.directory_lease import (
     read_lease,
 )
 from rayraft.storage.log.rocks_store import RocksLogStore
+from rayraft.util.process_state import ProcessState
 
 
 class Hosts:
@@ -30,12 +32,12 @@ class Hosts:
         self.directory, self.shared = directory, shared
         self.now = 0.0
         self.meanwhile: Callable[[], object] = lambda: None
-        self.ended: dict[str, bool] = {}  # of processes that can be seen
+        self.states = defaultdict[str, ProcessState](lambda: ProcessState.UNKNOWN)  # by process
 
     def lease(self, host: str, directory: Path | None = None) -> DirectoryLease:
         owner = LeaseOwner(host, f"process on {host}", f"boot of {host}", f"{host}:6379")
         options = {"shared": self.shared, "clock": lambda: self.now, "sleep": self.sleep}
-        return DirectoryLease(directory or self.directory, owner, self.ended.get, **options)
+        return DirectoryLease(directory or self.directory, owner, self.states.__getitem__, **options)
 
     def holder(self, host: str) -> DirectoryLease:
         (lease := self.lease(host)).acquire()
@@ -65,7 +67,7 @@ def test_second_cluster_is_rejected_with_the_lease_holders_address(hosts: Hosts)
 def test_lease_is_acquired_immediately_after_release_or_holder_exit(hosts: Hosts) -> None:
     hosts.holder("a").release()
     hosts.holder("b")
-    hosts.ended["process on b"] = True
+    hosts.states["process on b"] = ProcessState.EXITED
     hosts.holder("c")
     assert hosts.now == 0
     assert [path.name for path in hosts.directory.iterdir()] == ["lease-3"]
@@ -75,7 +77,7 @@ def test_local_disk_lease_is_acquired_immediately_after_a_reboot_or_copy(hosts: 
     hosts.shared = False
     hosts.holder("a")._unlock()  # as the end of its process does
     holder = hosts.holder("b")
-    hosts.ended["process on b"] = False
+    hosts.states["process on b"] = ProcessState.RUNNING
     hosts.lease("c", shutil.copytree(hosts.directory, tmp_path / "copy")).acquire()
     assert hosts.now == 0
     holder.check()
@@ -168,7 +170,7 @@ def test_lease_held_by_an_offline_tool_blocks_nodes_and_does_not_hide_a_copied_d
 
 def test_expired_lease_is_not_taken_over_while_its_holder_is_alive_on_the_same_host(hosts: Hosts) -> None:
     first = hosts.holder("a")
-    hosts.ended["process on a"] = False
+    hosts.states["process on a"] = ProcessState.RUNNING
     hosts.now += 100
     with pytest.raises(DirectoryInUse):
         hosts.holder("a")

@@ -12,11 +12,12 @@ from rayraft.storage.guards.provenance import (
     record_archive_granted,
     record_previous_holder,
 )
+from rayraft.util.process_state import ProcessState
 
 
-def run_node(directory: Path, *, exited: bool | None = True) -> DirectoryLease:
-    record_previous_holder(directory, lambda _: exited)
-    lease = DirectoryLease(directory, LeaseOwner(), lambda _: True, shared=True)
+def run_node(directory: Path, *, holder: ProcessState = ProcessState.EXITED) -> DirectoryLease:
+    record_previous_holder(directory, lambda _: holder)
+    lease = DirectoryLease(directory, LeaseOwner(), lambda _: ProcessState.EXITED, shared=True)
     lease.acquire()
     return lease
 
@@ -28,10 +29,10 @@ def original(tmp_path: Path) -> Path:
     return tmp_path / "original"
 
 
-@pytest.mark.parametrize("exited", [True, False, None])
-def test_restarted_or_renamed_directory_is_not_marked_as_a_copy(original: Path, exited: bool | None) -> None:
-    run_node(original, exited=exited).release()
-    run_node(moved := original.rename(original.with_name("moved")), exited=exited)
+@pytest.mark.parametrize("holder", ProcessState)
+def test_restarted_or_renamed_directory_is_not_marked_as_a_copy(original: Path, holder: ProcessState) -> None:
+    run_node(original, holder=holder).release()
+    run_node(moved := original.rename(original.with_name("moved")), holder=holder)
     assert not (moved / PROVENANCE_FILE).exists()
 
 
@@ -47,19 +48,19 @@ def test_copied_data_directory_owns_no_archive_until_one_is_explicitly_granted(o
     assert read_provenance(second).own_archives == ()
 
 
-@pytest.mark.parametrize(("exited", "own_archives"), [(True, None), (None, ())])
+@pytest.mark.parametrize(("holder", "own_archives"), [(ProcessState.EXITED, None), (ProcessState.UNKNOWN, ())])
 def test_directory_copy_is_treated_as_a_move_only_if_the_old_node_is_known_to_be_dead(
-    original: Path, exited: bool | None, own_archives: tuple[str, ...] | None
+    original: Path, holder: ProcessState, own_archives: tuple[str, ...] | None
 ) -> None:
     copy = shutil.copytree(original, original.with_name("copy"))
     shutil.rmtree(original)
-    run_node(copy, exited=exited)
+    run_node(copy, holder=holder)
     assert read_provenance(copy).own_archives == own_archives
 
 
 def test_directory_taken_from_a_possibly_live_node_is_flagged_until_granted_an_archive(original: Path) -> None:
     run_node(original)
-    run_node(original, exited=None).release()
+    run_node(original, holder=ProcessState.UNKNOWN).release()
     run_node(original)
     assert read_provenance(original) == Provenance(may_have_twin=True)
     record_archive_granted(original, "s3://bucket/kv")
