@@ -42,14 +42,12 @@ from rayraft.machine.coordination.runs import (
     CONFLICT,
     DONE,
     FAILED,
-    INTERNAL,
     NO_MODULES,
     NO_STORED_CODE,
     RUNS,
     STALE,
     TIMED_OUT,
     UNSIGNED,
-    Step,
 )
 from rayraft.machine.coordination.schedules import RUN_PREFIX
 from rayraft.machine.coordination.workflows import Submission
@@ -71,6 +69,7 @@ from rayraft.workflows.effects.children import (
 )
 from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, Branch, current_run_name
 from rayraft.workflows.engine.execution import RunExecution
+from rayraft.workflows.engine.history import HistoryEntry
 from rayraft.workflows.engine.results import StepResult
 from rayraft.workflows.engine.runtime import backend_for, workflow_runtime
 from rayraft.workflows.engine.worker import ContinueAsNew, acquire_run, execute_run
@@ -645,9 +644,9 @@ class Flow(Primitive):
             record = yield LazyCall(group.run_outcome, self.name)
             if not (record and record[0]) or record[0][0] == DONE:  # otherwise the last cleanup has just ended
                 return False
-        warn_of_lost_jobs(self.name, status, dict(history), keep_count)
-        needed = spilled_files(entry[3] for _, entry in history[:keep_count])
-        remove_files({*spilled_files(entry[3] for _, entry in history[keep_count:])} - {*needed})
+        warn_of_lost_jobs(self.name, status, history, keep_count)
+        needed = spilled_files(entry.data for entry in history[:keep_count])
+        remove_files({*spilled_files(entry.data for entry in history[keep_count:])} - {*needed})
         return True
 
     @sync_and_async
@@ -668,7 +667,7 @@ class Flow(Primitive):
 
     def _forget(self, caller: str, discards_messages: bool) -> WaitGenerator[bool]:
         status = yield from self._status()
-        history = dict((yield from self._history()))
+        history = yield from self._history()
         # Whether the run was deleted, or the name of a run other than the caller that needs it.
         response = yield LazyCall(self._coordinator.delete_run, self.name, caller, discards_messages)
         yield from forward_jobs(self._coordinator)
@@ -681,10 +680,10 @@ class Flow(Primitive):
             )
         return response is True
 
-    def _history(self) -> WaitGenerator[list[tuple[str, Step]]]:
-        history: list[tuple[str, Step]] = []
+    def _history(self) -> WaitGenerator[list[HistoryEntry]]:
+        history: list[HistoryEntry] = []
         while (page := (yield LazyCall(self._coordinator.run, self.name, len(history)))) and page[-1]:
-            history += page[-1]
+            history += [HistoryEntry.load(key, step) for key, step in page[-1]]
         return history
 
 
@@ -719,16 +718,16 @@ class ChildFlow:
         return self.reference._run_to_completion(Timeouts(None, timeout_of(self.coordinator)), parent)
 
 
-def count_entries_before_step(history: list[tuple[str, Step]], step: int) -> int | None:
+def count_entries_before_step(history: list[HistoryEntry], step: int) -> int | None:
     """Return how many history entries to keep when a run is retried from step number ``step``.
 
     The recorded decisions and the message that lead up to the step are dropped with it. Return None if the history ends
     too early.
     """
-    steps = [at for at, (key, _) in enumerate(history) if not key.startswith(INTERNAL)]
+    steps = [at for at, entry in enumerate(history) if entry.is_step]
     if step > len(steps) + 1:
         return None
-    return steps[step - 2] + 1 if step > 1 else sum(key == ARGUMENTS for key, _ in history[:1])
+    return steps[step - 2] + 1 if step > 1 else sum(entry.key == ARGUMENTS for entry in history[:1])
 
 
 def has_code(data: bytes) -> bool:

@@ -147,7 +147,7 @@ class Flows:
             if run["steps"] or run.get("history_bytes") or run.get("unread_messages")
         }
         for name, status in separate.items():
-            history = dict(wait(Flow(group, name)._history()))
+            history = wait(Flow(group, name)._history())
             if group.forget_runs([name], state, current_run_name(), discards_messages):
                 finish_deletion(name, status, history, keeps_messages=not discards_messages)
                 count += 1

@@ -15,6 +15,7 @@ from rayraft.machine.coordination.pools import CLOSED, SHARED_POOL
 from rayraft.machine.coordination.runs import ARGUMENTS, NO_MODULES, WORKING
 from rayraft.machine.coordination.workflows import Submission
 from rayraft.util.annotations import signature_of
+from rayraft.workflows.engine.history import HistoryEntry
 from rayraft.workflows.engine.runtime import backend_for
 from rayraft.workflows.flow import hash_run_arguments
 from rayraft.workflows.outcomes import check_size
@@ -88,9 +89,10 @@ class RunUpgrade:
             is_started = statuses.result().get(name, {}).get("kept", False)
             try:
                 packed = self._pack(code, rebound, has_history=bool(history))
-                arguments = packed.classes.loads(history[ARGUMENTS][3]) if ARGUMENTS in history else rebound.call[1:]
+                continued = HistoryEntry.load(ARGUMENTS, history[ARGUMENTS]) if ARGUMENTS in history else None
+                arguments = packed.classes.loads(continued.data) if continued else rebound.call[1:]
                 _check_arguments(rebound.call[0], *arguments)
-                self._stale[name] = _stored_functions(arguments) if ARGUMENTS in history else rebound.stale_functions
+                self._stale[name] = _stored_functions(arguments) if continued else rebound.stale_functions
                 signature = hash_run_arguments(rebound.call) if rebound.moved_classes else b""
             except Exception as error:
                 self._skip(name, error)

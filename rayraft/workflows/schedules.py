@@ -114,6 +114,14 @@ def _is_finished(status: dict[str, Any]) -> bool:
     return status["state"] in (DONE, FAILED, CANCELLED, "not begun") and not status.get("cleaning_up")
 
 
+def _unstarted_ticks(planned: list[int], calls: list[str]) -> list[int]:
+    """Return the planned ticks that a `Scheduler` may still start, given the calls that it has completed."""
+    if any(call.startswith("receive(") for call in calls):  # it has started or skipped them all
+        return []
+    started = sum(call.startswith("Flow.start(") for call in calls)
+    return planned[started:]
+
+
 class Schedule:
     """Starts a workflow run exactly once at each tick of a cron expression, even if processes fail.
 
@@ -225,19 +233,25 @@ class Schedule:
         status = yield from self._run._status()
         if status["state"] == "not begun" or status.get("schedule"):
             return ()
-        stored, history = (yield from self._stored_scheduler(update)), dict((yield from self._run._history()))
-        last, previous = unpack(history[ARGUMENTS][3])[0] if ARGUMENTS in history else (stored.created, "")
-        calls = [(call, data) for call, _, succeeded, data, _ in history.values() if succeeded]
-        if plan := next((data for call, data in calls if call == "plan()"), None):
+        scheduler = yield from self._stored_scheduler(update)
+        history = yield from self._run._history()
+        last, previous = scheduler.created, ""  # the arguments of `Scheduler.__call__`
+        if continued := next((entry for entry in history if entry.key == ARGUMENTS), None):
+            (last, previous), _kwargs = unpack(continued.data)
+        done = [entry for entry in history if entry.succeeded]
+        if plan := next((entry.data for entry in done if entry.call == "plan()"), None):
             ticks, settled, *_ = unpack(plan)
             times = [int(tick.timestamp()) for tick in ticks]
-            started = times[: sum(call.startswith("Flow.start(") for call, _ in calls)]
-            is_complete = started == times or any(call.startswith("receive(") for call, _ in calls)
-            last = settled if is_complete else times[len(started)] - 1
-            for name in [tick_name(self.name, tick) for tick in times]:
-                previous = name if (yield LazyCall(self._coordinator.runs, name, exact=True)) else previous
-        now, covered = backend_for(self._coordinator).now(), int(last or status["since"])
-        return (), [(covered, [*stored.compile(now)])], covered, previous
+            unstarted = _unstarted_ticks(times, [entry.call for entry in done])
+            last = unstarted[0] - 1 if unstarted else settled
+            for tick in times:
+                name = tick_name(self.name, tick)
+                if (yield LazyCall(self._coordinator.runs, name, exact=True)):
+                    previous = name
+        covered = int(last or status["since"])
+        cron = scheduler.compile(backend_for(self._coordinator).now())
+        definition, expressions = (), [(covered, [*cron])]
+        return definition, expressions, covered, previous
 
     def _stored_scheduler(self, default: Scheduler) -> WaitGenerator[Scheduler]:
         stored = yield LazyCall(self._coordinator.run, self._run.name, sys.maxsize)

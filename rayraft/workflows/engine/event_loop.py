@@ -16,7 +16,7 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
@@ -41,6 +41,7 @@ if TYPE_CHECKING:
 
 MAX_BUSY_ITERATIONS: Final = 200  # iterations after which a function that polls with sleep(0) counts as idle
 LONG_SLEEP_SECONDS: Final = 1.0  # a shorter ``asyncio.sleep`` never suspends the run
+_AFTER_ALL_ENTRIES: Final = sys.maxsize  # the sequence number of new work
 _SLEEP: Final = "asyncio.tasks", "sleep"
 _ANYIO_DEADLINE_CHECK: Final = "anyio._backends._asyncio", "_timeout"
 _TASK_WAIT_FUNCTIONS: Final = frozenset({"_wait", "wait_for", "_cancel_and_wait", "__aexit__"})
@@ -52,6 +53,14 @@ class _Waiter(NamedTuple):
     deliver: Callable[[], Any]
     is_obsolete: Callable[[], bool]
     is_ready: Callable[[], bool] = lambda: True
+
+
+class _DeliverableWaiter(NamedTuple):
+    """A waiter whose entry is in the history. These sort in the order of delivery."""
+
+    seq: int
+    tiebreaker: int
+    waiter: _Waiter
 
 
 class _Task(WatchedTask):
@@ -103,7 +112,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         self._task_numbers, self._tiebreakers = itertools.count(), itertools.count()
         self._waiters_by_key: dict[str, list[_Waiter]] = {}
         self._keys_by_future: dict[asyncio.Future[Any], str] = {}
-        self._deliverable_waiters: list[tuple[int, int, _Waiter]] = []
+        self._deliverable_waiters: list[_DeliverableWaiter] = []  # a heap
         self._newly_committed_entries: deque[HistoryEntry] = deque()
         self._after_replay_callbacks: deque[tuple[Callable[[], None], str]] = deque()  # with the key of each step
         self._after_delivery_callbacks: deque[Callable[[], None]] = deque()
@@ -426,8 +435,11 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         if (entry := self._run.history.entries.get(key)) is None:
             self._waiters_by_key.setdefault(key, []).append(waiter)
         else:
-            heapq.heappush(self._deliverable_waiters, (entry.seq, next(self._tiebreakers), waiter))
+            self._make_deliverable(entry, waiter)
         self._wake()
+
+    def _make_deliverable(self, entry: HistoryEntry, waiter: _Waiter) -> None:
+        heapq.heappush(self._deliverable_waiters, _DeliverableWaiter(entry.seq, next(self._tiebreakers), waiter))
 
     def call_after_replay(self, start: Callable[[], Any], key: str = "") -> None:
         """Call a function once the history has been replayed, and the step ``key`` may start."""
@@ -478,20 +490,18 @@ class ReplayLoop(asyncio.SelectorEventLoop):
             self._abort()
 
     def _deliver_next_entry(self) -> None:
-        run, history = self._run, self._run.history
+        """Give the idle workflow what comes next in order: its cancellation, new work or a history entry."""
+        run, history, deliverable = self._run, self._run.history, self._deliverable_waiters
         with history.lock:
             arrived, self._newly_committed_entries = self._newly_committed_entries, deque()
-            horizon, version = history.settled_below_seq, history.version
+            settled_below_seq, version = history.settled_below_seq, history.version
         self.is_propagating_cancellation = False
         self.tasks_cancelled_at_call.clear()
-        for entry in arrived:
-            self._cleanup_keys.discard(entry.key)
-            for waiter in self._waiters_by_key.pop(entry.key, ()):
-                heapq.heappush(self._deliverable_waiters, (entry.seq, next(self._tiebreakers), waiter))
-        while self._deliverable_waiters and self._deliverable_waiters[0][2].is_obsolete():
-            heapq.heappop(self._deliverable_waiters)
-        seq = self._deliverable_waiters[0][0] if self._deliverable_waiters else sys.maxsize
+        self._update_deliverable_waiters(arrived)
+
+        seq = deliverable[0].seq if deliverable else _AFTER_ALL_ENTRIES
         is_live = seq > history.last_loaded_seq
+        # A recorded cancellation is part of the replay, but a new one must wait for its end.
         if run.cancellation.reason and self._deliver_cancellation(seq, is_live=False):
             return
         if self._waits_for_replay(seq):
@@ -499,25 +509,42 @@ class ReplayLoop(asyncio.SelectorEventLoop):
             return
         if is_live and run.cancellation.reason and self._deliver_cancellation(seq, is_live=True):
             return
+
         if run.cancellation.reason:
             self._release_postponed_work()
-        if self._after_delivery_callbacks and not self._deliverable_waiters and history.is_settled:
-            self._after_delivery_callbacks.popleft()()
+        if self._after_delivery_callbacks and not deliverable and history.is_settled:
+            record = self._after_delivery_callbacks.popleft()
+            record()
             self._wake()
             return
         if is_live and not self._after_delivery_callbacks:
-            for _ in range(len(self._after_replay_callbacks)):
-                start, key = each = self._after_replay_callbacks.popleft()
-                if key in run.gate.held:
-                    self._after_replay_callbacks.append(each)
-                else:
-                    start()
-        if self._deliverable_waiters and seq < horizon and self._deliverable_waiters[0][2].is_ready():
+            self._start_work_after_replay()
+
+        if not deliverable:
+            if all(key in run.suspender.waits for key in self.step_tasks.values()):
+                self._on_idle(version)
+        elif seq < settled_below_seq and deliverable[0].waiter.is_ready():
             self.last_timeout_key = ""
             self._wake()
-            heapq.heappop(self._deliverable_waiters)[2].deliver()
-        elif not self._deliverable_waiters and all(key in run.suspender.waits for key in self.step_tasks.values()):
-            self._on_idle(version)
+            heapq.heappop(deliverable).waiter.deliver()
+
+    def _update_deliverable_waiters(self, arrived: Iterable[HistoryEntry]) -> None:
+        """Add the waiters of new entries, and drop obsolete ones until the first is still needed."""
+        for entry in arrived:
+            self._cleanup_keys.discard(entry.key)
+            for waiter in self._waiters_by_key.pop(entry.key, ()):
+                self._make_deliverable(entry, waiter)
+        while self._deliverable_waiters and self._deliverable_waiters[0].waiter.is_obsolete():
+            heapq.heappop(self._deliverable_waiters)
+
+    def _start_work_after_replay(self) -> None:
+        """Call the functions of `call_after_replay`. Those of held steps, and any added meanwhile, stay queued."""
+        for _ in range(len(self._after_replay_callbacks)):
+            start, key = self._after_replay_callbacks.popleft()
+            if key in self._run.gate.held:
+                self._after_replay_callbacks.append((start, key))
+            else:
+                start()
 
     def _deliver_cancellation(self, seq: int, *, is_live: bool) -> bool:
         """Cancel the main task if the run's cancellation is next in order. Return whether it was cancelled."""

@@ -15,6 +15,7 @@ import pytest
 import rayraft
 from rayraft.machine.coordination.runs import CANCELLED, DONE, FAILED, INTERNAL, Run
 from rayraft.workflows.engine import suspension
+from rayraft.workflows.engine.history import HistoryEntry
 from rayraft.workflows.flow import count_entries_before_step
 from tests.workflows.differential.families import plain
 from tests.workflows.differential.families.cluster import Cluster
@@ -340,7 +341,7 @@ class Case:
             self._ledger.corrected = label
         self._note(f"rewind to {label}")
         run = self._flow(ROOT)
-        entries = count_entries_before_step([*history.items()], numbers[label])
+        entries = count_entries_before_step([HistoryEntry.load(*each) for each in history.items()], numbers[label])
         while blockers := run._coordinator.rewind_blockers(ROOT, entries):
             self._flow(blockers[0]).terminate()
         self._ledger.rewind({each for each in family.places if family.place_in_root(each).number >= first})
