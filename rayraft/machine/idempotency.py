@@ -97,6 +97,10 @@ def _hash_of_batch(first_key: bytes) -> bytes:
     return hashlib.blake2b(first_key, digest_size=16, person=b"batch").digest()
 
 
+def _records_with_outcome(records: Iterable[KeyRecord]) -> deque[KeyRecord]:
+    return deque(filter(attrgetter("outcome"), records))
+
+
 class KeyTable:
     """The keys of one scope.
 
@@ -114,7 +118,7 @@ class KeyTable:
         self.retired_mark = self.retired.digest()  # changes when a key with `ALL_SLOTS` is retired
         self.records = deque(records)  # oldest first
         self._by_key = {record.key: record for record in self.records}
-        self._with_outcome = deque(filter(attrgetter("outcome"), self.records))
+        self._with_outcome = _records_with_outcome(self.records)
         self._outcome_bytes = sum(record.outcome_bytes for record in self._with_outcome)
         self._trim_outcomes()
 
@@ -149,19 +153,20 @@ class KeyTable:
         return True
 
     def merge(self, arrivals: Iterable[KeyRecord], retired: Buckets, now: int) -> None:
-        """Add keys from another shard. Every move runs this, so it must be fast."""
+        """Add the records and the retired keys of another shard. Every move runs this, so it must be fast."""
         if retired:
             self.retired.merge(retired, now)
             self.retired_mark = self.retired.digest()
         for arrival in arrivals:
-            record = self._by_key.setdefault(arrival.key, arrival)
-            if record is arrival:
+            if arrival.key not in self._by_key:
+                self._by_key[arrival.key] = arrival
                 self.records.append(arrival)
                 self._outcome_bytes += arrival.outcome_bytes
-            if arrival.slot == ALL_SLOTS:  # the shards' results no longer add up to the original one
-                self._drop_outcomes(record)
+            # Once keys have moved, the shards' results of a command for all slots no longer add up to the original.
+            if arrival.slot == ALL_SLOTS:
+                self._drop_outcomes(self._by_key[arrival.key])
         self.records = deque(sorted(self.records, key=attrgetter("time")))
-        self._with_outcome = deque(filter(attrgetter("outcome"), self.records))
+        self._with_outcome = _records_with_outcome(self.records)
         self._trim(now)
 
     def comparable_keys(self) -> bytes:

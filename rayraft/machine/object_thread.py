@@ -11,7 +11,7 @@ from queue import SimpleQueue
 
 from rayraft.util.locks import new_lock
 
-type Jobs = SimpleQueue[Callable[[], object] | None]  # None ends `serve`
+type Jobs = SimpleQueue[Callable[[], object] | None]  # see `stop_serving` for None
 
 
 class ObjectThread:
@@ -47,7 +47,7 @@ class ObjectThread:
             self._is_finishing = is_last
             self._jobs.put(job)
             if is_last:
-                self._jobs.put(None)
+                stop_serving(self._jobs)
         return True
 
     def join(self) -> None:
@@ -58,6 +58,11 @@ def serve(jobs: Jobs) -> None:
     while (job := jobs.get()) is not None:
         job()
         del job  # it may hold a large state
+
+
+def stop_serving(jobs: Jobs) -> None:
+    """Make `serve` return once it has run the jobs that are queued now."""
+    jobs.put(None)
 
 
 def settle[Result](outcome: Future[Result], work: Callable[[], Result]) -> None:

@@ -247,11 +247,14 @@ def _check_class(table: Table, groups: int) -> Steps[str]:
 
 
 def _timer_obstacle(surveys: Sequence[AttributeSurvey], groups: int) -> str:
-    """Return why a shard that must give up keys cannot."""
-    for number in range(groups if groups < len(surveys) else 0, len(surveys)):
-        if surveys[number].has_timers:
+    """Return why timers rule out ``groups`` shards, or "" if no shard that must give up keys has any."""
+    is_shrinking = groups < len(surveys)
+    for number, survey in enumerate(surveys):
+        is_removed = number >= groups
+        gives_up_keys = is_removed or not is_shrinking
+        if gives_up_keys and survey.has_timers:
             return (
-                f"shard {number} of this {surveys[number].class_name} has pending rayraft.after timers, which cannot "
+                f"shard {number} of this {survey.class_name} has pending rayraft.after timers, which cannot "
                 "move with its keys. Cancel them or wait until they have fired, then reshard again"
             )
     return ""

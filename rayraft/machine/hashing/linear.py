@@ -29,6 +29,7 @@ from rayraft.machine.hashing.digest import (
     TYPES_HASHED_BY_NAME,
     RawBytes,
     reduce_without_copy,
+    reduced_content,
     sorted_members,
     tensor_content,
 )
@@ -214,22 +215,25 @@ class _Graph:
         return polars_content(value)
 
     def _pickled_parts(self, known: _Class, value: Any) -> tuple[Any, ...]:
+        """Return what pickle would store for an object, without the details that differ between equal objects."""
         try:
-            reduced = copyreg.dispatch_table.get(known.cls, reduce_without_copy)(value)
+            reduce = copyreg.dispatch_table.get(known.cls, reduce_without_copy)
+            reduced = reduce(value)
         except MemoryError, RecursionError:  # these say nothing about the object
             raise
-        except Exception:
+        except Exception:  # cloudpickle may still support it
             return (dumps_without_source(value),)
-        if isinstance(reduced, str):
+        if isinstance(reduced, str):  # the name of a global
             return (reduced,)
-        arguments, state, items, pairs = (*reduced, None, None, None)[1:5]
+        arguments, state, items, pairs = reduced_content(*reduced)
         if known.caches:
             state = _without_caches(state, value, known.caches)
-        state = in_name_order(without_empty_attributes(known.cls, state), value)
+        state = without_empty_attributes(known.cls, state)
+        state = in_name_order(state, value)
         if known.has_images:
             arguments = self._images.comparable_state(value, arguments)
             state = self._images.comparable_state(value, state)
-        if items is None and pairs is None:
+        if items is None and pairs is None:  # only list-like and dict-like objects have these iterators
             return arguments, state
         return arguments, state, [*(items or ())], [*(pairs or ())]
 

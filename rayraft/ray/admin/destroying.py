@@ -66,25 +66,26 @@ def _surveys(
     name: str, data_dir: str, machines: list[Machine], problems: dict[Place, str]
 ) -> Iterator[tuple[str, str, DiskSurvey]]:
     """Yield each group that the object may have, with its directory and survey. Add to ``problems``."""
-
-    def survey_group(group: str, directory: str) -> tuple[str, str, DiskSurvey]:
-        asked = [machine for machine in machines if machine.place not in problems]
-        found = survey(directory, asked, seconds_left() * MACHINE_TIMEOUT_SHARE, strict=False, group=group)
-        for place in {machine.place for machine in asked}.difference(found.results_by_machine):
-            if place not in found.machines_without_rayraft:
-                problems[place] = "it did not respond"
-            elif found.machines_without_rayraft[place]:
-                problems[place] = "rayraft cannot be imported there"
-        return group, directory, found
-
-    _, _, root = survey_group(name, data_dir)
+    root = _survey_group(name, data_dir, machines, problems)
     yield name, data_dir, root
     for number in count():
         group, directory = shard_name(name, number), f"{data_dir}/{SHARD_DIRECTORY_PREFIX}{number}"
         if number < root.shard_count or registry.find_record(group, directory) is not None:
-            yield survey_group(group, directory)
-        elif number:  # an object that began without shards has no directory for its first one
+            yield group, directory, _survey_group(group, directory, machines, problems)
+        elif number > 0:  # shard 0 may be missing: an object that began without shards keeps it in `data_dir`
             return
+
+
+def _survey_group(group: str, directory: str, machines: list[Machine], problems: dict[Place, str]) -> DiskSurvey:
+    """Survey the machines that have had no problem so far. Add those that may hide data to ``problems``."""
+    asked = [machine for machine in machines if machine.place not in problems]
+    found = survey(directory, asked, seconds_left() * MACHINE_TIMEOUT_SHARE, strict=False, group=group)
+    for place in {machine.place for machine in asked}.difference(found.results_by_machine):
+        if place not in found.machines_without_rayraft:
+            problems[place] = "it did not respond"
+        elif place in found.machines_with_data_but_no_rayraft:
+            problems[place] = "rayraft cannot be imported there"
+    return found
 
 
 def _own_disks(

@@ -202,23 +202,27 @@ class MachineStatus:
 
     def switch_off_summary(self) -> list[tuple[str, str]]:
         """Like `problem_summary`, for which machines may be switched off. Those with the same answer share a line."""
-        alike: dict[tuple[bool, Answer], list[str]] = {}
-        for machine in self._states:
-            condition = self.condition(machine)
-            is_draining = condition == Condition.DRAINING.value
-            if is_draining or (self._nodes[machine] and condition != Condition.LOST.value):
-                alike.setdefault((is_draining, self.answer(machine)), []).append(machine)
-        rows = [
-            (", ".join(machines) + " (draining)" * is_draining, answer)
-            for (is_draining, answer), machines in alike.items()
-        ]
+        rows = self._answers_for_single_machines()
         if len(self._draining) > 1:
             rows.append((f"{', '.join(self._draining)} together", self._answer_for(self._draining)))
         if self._knows_all_homes:
             unused = self._answer_for([])
-            caveat = f", but the nodes on {', '.join(self.leaving)} may need a free machine" * bool(self.leaving)
-            rows.append(("any other machine", unused._replace(reason=unused.reason + caveat)))
-        return [(f"{machines}: {answer}", "warn" * (answer.outcome is Outcome.FAILS)) for machines, answer in rows]
+            if self.leaving:
+                reason = f"{unused.reason}, but the nodes on {', '.join(self.leaving)} may need a free machine"
+                unused = unused._replace(reason=reason)
+            rows.append(("any other machine", unused))
+        return [(f"{label}: {answer}", "warn" if answer.outcome is Outcome.FAILS else "") for label, answer in rows]
+
+    def _answers_for_single_machines(self) -> list[tuple[str, Answer]]:
+        """Return the answers for draining machines and for live ones with nodes, each labeled with its machines."""
+        alike: dict[tuple[str, Answer], list[str]] = {}  # by the label's suffix and the answer
+        for machine in self._states:
+            condition = self.condition(machine)
+            if condition == Condition.DRAINING.value:
+                alike.setdefault((" (draining)", self.answer(machine)), []).append(machine)
+            elif condition != Condition.LOST.value and self._nodes[machine]:
+                alike.setdefault(("", self.answer(machine)), []).append(machine)
+        return [(", ".join(machines) + suffix, answer) for (suffix, answer), machines in alike.items()]
 
     @property
     def _knows_all_homes(self) -> bool:

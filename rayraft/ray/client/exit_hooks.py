@@ -161,15 +161,21 @@ def _at_task_start(task_id: object) -> None:
 
 
 def _at_task_end(task_id: object) -> None:
-    """Wait for the task's own commands. In an asyncio actor, this holds up the replies of all methods."""
+    """Wait for the task's own commands, or for all of them if its actor is exiting.
+
+    In an asyncio actor, a wait here holds up the replies of all methods, so `_run_async_method` waits instead. It can
+    do that only for a task that began after the hooks were installed.
+    """
     began_with_hooks = task_id in _running_tasks
-    work = _running_tasks.pop(task_id, None) or Work()
+    work = _running_tasks.pop(task_id) if began_with_hooks else Work()
     work.is_running = False
     with contextlib.suppress(KeyboardInterrupt):  # the task was canceled but has already finished
         finish_withdrawals()
         if private.is_actor_exiting():
             wait_for_pending_commands(TASK_END)
-        elif not (began_with_hooks and private.is_asyncio_actor()):  # otherwise `_run_async_method` has waited
+            return
+        has_already_waited = began_with_hooks and private.is_asyncio_actor()
+        if not has_already_waited:
             wait_for_replies(commands_left_by(work), TASK_END)
             log_leftovers()
 

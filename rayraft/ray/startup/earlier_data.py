@@ -21,7 +21,7 @@ def _evidence_of_earlier_data(group: str, data_dir: str, survey: DiskSurvey) -> 
             f"its data is in {', '.join(survey.copied_directories)}, which was copied or renamed and may be stale. To "
             f"use it, move it to {data_dir} under the name of a machine that is up; to start fresh, move it elsewhere"
         )
-    if names := sorted(str(place) for place, has_data in survey.machines_without_rayraft.items() if has_data):
+    if names := sorted(map(str, survey.machines_with_data_but_no_rayraft)):
         yield f"there is data in {data_dir} on {', '.join(names)}, where rayraft cannot be imported: install it there"
     # The first shard is bootstrapped before the others.
     is_first_shard = is_shard(group) and shard_number_of(group) == 0

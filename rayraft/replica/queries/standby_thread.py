@@ -13,7 +13,7 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any
 
-from rayraft.machine.object_thread import Jobs, serve, settle
+from rayraft.machine.object_thread import Jobs, serve, settle, stop_serving
 from rayraft.machine.user_code import UserCall
 
 TakeOver = Callable[[UserCall], None]  # runs the event loop until the call has ended
@@ -94,18 +94,19 @@ class Standby:
             return False
         self._is_awake = True
         take_over, deadline = watched
-        if time.monotonic() >= deadline:
-            call = UserCall()
-            jobs: Jobs = SimpleQueue()
-            _takeover.jobs = jobs
-            self._overdue = call, jobs
-            try:
-                if self._watched is watched:
-                    take_over(call)
-            finally:
-                call.finish()
-                self._overdue = None
-                jobs.put(None)
+        if time.monotonic() < deadline:
+            return True
+        call = UserCall()
+        jobs: Jobs = SimpleQueue()
+        _takeover.jobs = jobs
+        self._overdue = call, jobs  # from now on, the node thread waits in `end` when its call returns
+        try:
+            if self._watched is watched:  # otherwise the call has just returned, perhaps without seeing `_overdue`
+                take_over(call)
+        finally:
+            call.finish()
+            self._overdue = None
+            stop_serving(jobs)  # releases the node thread
         return True
 
 
