@@ -7,7 +7,6 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 
 import msgspec
-from msgspec.structs import astuple
 
 from rayraft.archive.bundles import read_segments
 from rayraft.archive.chain import Chain, bisect_records
@@ -25,7 +24,7 @@ from rayraft.machine.api.services import TOKENS_PER_SECOND
 from rayraft.machine.archive_state import Attach, Attachment, encode_control
 from rayraft.machine.calls import encode_call
 from rayraft.machine.paused_runs import PAUSE_RUNS
-from rayraft.machine.wire.requests import CommandBatch, encode_batch, encode_timer_request
+from rayraft.machine.wire.requests import CommandBatch, encode_timer_request, encode_trimmed_batch
 from rayraft.raft.repairs import Repairs
 from rayraft.raft.types import NO_NODE, Configuration, Entry, EntryKind, HardState, SnapshotMeta
 from rayraft.storage.guards.identity import cluster_creation_time, successor_time
@@ -239,7 +238,7 @@ def closing_entry_after(index: int, term: int, attachment: Attachment | None = N
     """
     pause = [encode_timer_request([encode_call(PAUSE_RUNS, (), {})])] if attachment is None else []
     batch = CommandBatch(0, [encode_control(Attach(attachment, restored=True), 1), *pause])
-    data = encode_batch(astuple(batch)[:-1])  # without ``reload_triggers``, so that every release builds the same entry
+    data = encode_trimmed_batch(batch)  # so that a new field of a batch does not change the entry
     return Entry(index + 1, max(1, term), EntryKind.COMMAND, data)
 
 

@@ -123,7 +123,6 @@ class Client(Pipeline):
         self.provider: Callable[[], Any] = lambda: None  # a weak reference to the `ClientProvider` that owns it
         self.owners = weakref.WeakSet[CallOwner]()  # the open handles that share it (`rayraft.client.process.pool`)
         self.has_had_several_owners = False
-        self.accepts_keys = False  # set once the group has accepted an idempotency key (`accepts_keys`)
         live_clients.add(self)
         reset_after_fork(self, Client.abandon)
         call_at_exit(ExitStage.DRAIN, wait_for_pending_commands)

@@ -45,7 +45,7 @@ from rayraft.errors import BadCall, BadConfiguration, RayraftError
 from rayraft.machine.ambient.submissions import refuse_call_to_group
 from rayraft.machine.api.decorators import PRIVATE_METHODS, marked_methods
 from rayraft.machine.api.guards import WAITING_METHODS_KEY
-from rayraft.machine.calls import KEY_PROBE, encode_call, encode_fenced
+from rayraft.machine.calls import encode_call, encode_fenced
 from rayraft.machine.description import DESCRIBE_CLASS
 from rayraft.machine.pickling.arguments import SealedArguments, SizeCheck
 from rayraft.machine.sharding.routes import PEEK_QUERY
@@ -418,23 +418,6 @@ def keyed(handle: Handle, key: IdempotencyKey) -> Handle:
     return handle.options(idempotency_key=cast(str, key))
 
 
-def accepts_keys(handle: Handle) -> bool:
-    """Return whether every node supports idempotency keys.
-
-    Each shard is asked with a probe, which is a command and so enters its log. Only a success is remembered.
-    """
-    for shard in handle._shards():
-        client = client_of(shard)
-        if client.accepts_keys:  # an earlier probe has succeeded
-            continue
-        try:
-            client.call(KEY_PROBE, shard._timeout_s, reads=None, owner=shard._access.owner)
-        except BadCall, Elsewhere:
-            return False
-        client.accepts_keys = True
-    return True
-
-
 def provider_of(handle: Handle | Method | Batch) -> ClientProvider:
     """Return the provider of the client, without connecting. Raise BadCall for a sharded handle, which has several."""
     return handle._access
@@ -600,9 +583,6 @@ class Method(DocumentedMethod):
 
     def _describe(self) -> Any:
         return Handle(*self._settings)._describe()
-
-    def _accepts_keys(self) -> bool:
-        return accepts_keys(Handle(*self._settings))
 
     def _follow_earlier_queries(self) -> None:
         """Keep a redirected command behind the queries that its caller sent before the group was sharded."""

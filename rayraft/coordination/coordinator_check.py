@@ -10,7 +10,7 @@ from rayraft.machine.coordination.coordinator import Coordinator
 
 # The newest command that this client requires. Given no tickets, it does nothing.
 REQUIRED_COMMAND: Final = "finish_batch"
-# The methods that the previous release's coordinator lacks. This client works without them.
+# The methods that a coordinator stored by 2.0.0 lacks. This client works without them.
 OPTIONAL_METHODS: Final = frozenset({"tick_code"})
 
 

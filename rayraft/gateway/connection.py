@@ -46,7 +46,6 @@ class GatewayConnection:
         self.address, self.credentials = address, credentials
         self.link: Link | None = None
         self.python = (0, 0)  # the gateway's version, known after the first handshake
-        self.protocol = 0  # the version of the gateway protocol in the last handshake
         self.error: BaseException = GatewayError(f"the gateway at {address} has not responded")  # why there is no link
         self._round_trips: deque[float] = deque(maxlen=ROUND_TRIP_SAMPLES)
         self._silent_checks = self._checks = 0
@@ -145,7 +144,7 @@ class GatewayConnection:
         process = current_process()
         link, reference = None, weakref.ref(self)  # the link must not keep this object alive
         try:
-            sock, (self.python, self.protocol) = dial(self.address, self.credentials)
+            sock, self.python = dial(self.address, self.credentials)
         except RayraftError as error:
             if self.python != (0, 0) and isinstance(error, _REFUSALS) and str(error) != str(self.error):
                 log.warning("%s", error)  # a watch without a timeout would wait in silence

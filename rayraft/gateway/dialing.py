@@ -17,7 +17,7 @@ from rayraft.links.tls import AnySocket
 
 NEXT_ADDRESS_SECONDS = 0.25  # the head start of each address over the next, as in Happy Eyeballs (RFC 8305)
 SAME_ADDRESS_SECONDS = 1.0  # between attempts at an address that fails while another one hangs
-Dialed = tuple[AnySocket, handshake.Welcome]
+Dialed = tuple[AnySocket, handshake.PythonVersion]
 
 
 class HandshakeTimeout(GatewayError):
@@ -25,7 +25,7 @@ class HandshakeTimeout(GatewayError):
 
 
 def dial(address: GatewayAddress, credentials: Credentials) -> Dialed:
-    """Return an authenticated, non-blocking connection and the gateway's `Welcome`.
+    """Return an authenticated, non-blocking connection and the gateway's version of Python.
 
     Raise GatewayError, WrongVersion, or BadConfiguration for the token file or the CA file.
     """

@@ -54,7 +54,7 @@ class KeyedCalls:
     def apply(self, scope: int, key: str, fingerprint: bytes, encoded: bytes) -> Any:
         """Return the command's first outcome. A call that never reaches its method does not use up the key.
 
-        The call in `KEY_PROBE` is empty.
+        Version 3.0.0 and older logs probe for the support of keys with an empty call.
         """
         if APPLY_CONTEXT.predates(ACTOR_RULES):
             raise BadCall(OLD_NODES_MESSAGE)

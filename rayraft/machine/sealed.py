@@ -17,7 +17,7 @@ from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.hashing.digest import digest_of, register_bytes_wrapper
 from rayraft.machine.pickling.by_value import dumps_without_source
-from rayraft.machine.wire.requests import COMPARISON_RULES, RECOVERY_RULES
+from rayraft.machine.wire.requests import COMPARISON_RULES, ENUM_NAME_RULES, WORKER_SCRIPT_RULES
 
 # Standard library types, which every node has. They compare and add exactly as they do on the client.
 _STANDARD_TYPES = {
@@ -151,7 +151,7 @@ class _OutlineUnpickler(pickle.Unpickler):
             return _PURE_PATHS[name]
         if name == "scalar" and module.startswith("numpy."):
             return _numpy_scalar
-        if module == OLDER_WORKER_SCRIPT and not APPLY_CONTEXT.predates(RECOVERY_RULES):
+        if module == OLDER_WORKER_SCRIPT and not APPLY_CONTEXT.predates(WORKER_SCRIPT_RULES):
             module = "__main__"
         return stub_for_class(*stored_name(module, name))  # a value equals the one that an earlier version pickled
 
@@ -183,7 +183,7 @@ def same(held: Any, expected: Any) -> bool:
     """
     replacements: Mapping[ModuleAndName, Any] = {}
     if type(held) is Sealed and type(expected) is Sealed:
-        if not APPLY_CONTEXT.predates(RECOVERY_RULES):
+        if not APPLY_CONTEXT.predates(ENUM_NAME_RULES):
             expected, replacements = _with_enum_builders(expected)
         if held.data == expected.data:
             return True

@@ -1,6 +1,6 @@
 """The steps that leave each shard with only its own initial rows (`rayraft.machine.sharding.attributes.trimming`).
 
-Both can be repeated. A shard with nodes of an older version refuses them, and is trimmed by a later `start`.
+Both can be repeated. A leader of 3.0.0 refuses them until it knows its members' rules, and a later `start` trims.
 """
 
 from contextlib import suppress

@@ -13,7 +13,7 @@ import pytest
 
 import rayraft
 from rayraft.client import idempotency as client_side
-from rayraft.client.handle import accepts_keys, keyed
+from rayraft.client.handle import keyed
 from rayraft.client.idempotency import IdempotencyKey
 from rayraft.machine import idempotency
 from rayraft.machine.idempotency import ACTOR_KEYS
@@ -306,6 +306,5 @@ def test_pickled_handle_keeps_its_key(ledger):
 
 def test_built_in_store_accepts_keys(sandbox):
     store = sandbox.start(rayraft.KeyValue)
-    assert accepts_keys(store)
     assert [once(store).increment("count", 5) for _ in range(2)] == [5, 5]
     assert [once(store, "swap").compare_and_swap("row", None, ("sealed", 1)) for _ in range(2)] == [True, True]

@@ -8,7 +8,7 @@ import rayraft
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.calls import decode_results, encode_call
 from rayraft.machine.objects import ObjectMachine
-from rayraft.machine.wire.requests import RECOVERY_RULES, pack_calls
+from rayraft.machine.wire.requests import OWNED_KEY_RULES, pack_calls
 from rayraft.testing import Sandbox
 
 
@@ -51,6 +51,6 @@ def test_subclass_of_the_store_gets_the_owner_in_inherited_and_overridden_writes
 
 
 def test_older_entry_with_a_key_that_has_no_owner_replays_as_it_ran(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(APPLY_CONTEXT, "rules", RECOVERY_RULES - 1)
+    monkeypatch.setattr(APPLY_CONTEXT, "rules", OWNED_KEY_RULES - 1)
     machine = ObjectMachine(Registry)
     assert decode_results(machine.apply(pack_calls([encode_call("register", ("a", True), {})]))) == [None]

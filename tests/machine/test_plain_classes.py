@@ -13,7 +13,7 @@ from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.api.decorators import command_flags, marked_methods
 from rayraft.machine.code.classes import code_of, pack_class
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
-from rayraft.machine.wire.requests import RECOVERY_RULES
+from rayraft.machine.wire.requests import PLAIN_CLASS_RULES
 from rayraft.testing import Sandbox
 from tests.machine.support import run
 
@@ -109,9 +109,9 @@ def test_methods_from_a_library_are_commands_but_its_source_is_not_stored() -> N
 
 def test_an_upgrade_to_a_plain_class_waits_until_every_node_would_accept_it() -> None:
     machine = ObjectMachine(WithCommand)
-    APPLY_CONTEXT.rules = RECOVERY_RULES - 1
+    APPLY_CONTEXT.rules = PLAIN_CLASS_RULES - 1
     with pytest.raises(UpgradeFailed, match="Tally has no method marked"):
         run(machine, UPGRADE_COMMAND, 0, pack_class(Tally))
-    APPLY_CONTEXT.rules = RECOVERY_RULES
+    APPLY_CONTEXT.rules = PLAIN_CLASS_RULES
     assert run(machine, UPGRADE_COMMAND, 0, pack_class(Tally)) == 1
     assert run(machine, "increment") == 1

@@ -19,7 +19,7 @@ from rayraft.machine.code.classes import attach_sources, load_initial_class
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.pickling.argument_pickler import pickle_sealed
 from rayraft.machine.pickling.by_value import pickle_with_visitor
-from rayraft.machine.wire.requests import RECOVERY_RULES, pack_calls
+from rayraft.machine.wire.requests import MISSING_CODE_RULES, pack_calls
 from rayraft.testing import Sandbox
 from tests.machine.support import saved
 from tests.model.processes import Process, separate_processes
@@ -151,7 +151,7 @@ def durable_state(values: dict[str, Any]) -> bytes:
 
 
 def make() -> dict[str, Any]:
-    APPLY_CONTEXT.rules = RECOVERY_RULES
+    APPLY_CONTEXT.rules = MISSING_CODE_RULES
     with separate_processes():
         Process().activate()
         cell = run_cell(PROGRAM)

@@ -5,6 +5,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from rayraft.archive.restoring import closing_entry_after
 from rayraft.machine.outcomes import ExecutionRecord
 from rayraft.machine.wire.requests import CommandBatch, ReloadTriggers, decode_batch, encode_trimmed_batch
 
@@ -29,3 +30,9 @@ def test_batch_ends_with_the_last_field_that_is_set(fields: dict[str, Any], stor
     data = encode_trimmed_batch(batch)
     assert data == msgspec.msgpack.encode((7, [b"request"], 5, True, *stored))
     assert decode_batch(data) == batch
+
+
+def test_entry_that_ends_a_restored_log_has_no_optional_fields() -> None:
+    """Otherwise its bytes would change with each field that a release adds to a batch."""
+    data = closing_entry_after(7, 2).data
+    assert data == msgspec.msgpack.encode((0, decode_batch(data).requests))

@@ -8,7 +8,7 @@ import pytest
 
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.calls import decode_results, unwrap_result
-from rayraft.machine.wire.requests import LATEST_RULES, RECOVERY_RULES, pack_calls
+from rayraft.machine.wire.requests import LATEST_RULES, SOURCE_DEFINITION_RULES, pack_calls
 from tests.releases.calls import HERE, PROGRAMS
 from tests.releases.enum_moves import SAMPLE_NAME, USERS, two_empty_shards
 
@@ -17,7 +17,7 @@ from tests.releases.enum_moves import SAMPLE_NAME, USERS, two_empty_shards
 def test_logged_reshard_of_enum_members_replays(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(PROGRAMS / "tickets")
     shards = two_empty_shards(is_from_other_python=True)
-    monkeypatch.setattr(APPLY_CONTEXT, "rules", RECOVERY_RULES - 1)
+    monkeypatch.setattr(APPLY_CONTEXT, "rules", SOURCE_DEFINITION_RULES - 1)
     for number, call in msgspec.msgpack.decode(lzma.decompress(path.read_bytes())):
         unwrap_result(*decode_results(shards.machines[number].apply(pack_calls([call]))))
     monkeypatch.setattr(APPLY_CONTEXT, "rules", LATEST_RULES)

@@ -18,7 +18,7 @@ from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.code.fingerprint import edited_parts, fingerprint_class
 from rayraft.machine.code.modules import uninstall_overlay
 from rayraft.machine.pickling import bytecode
-from rayraft.machine.wire.requests import LATEST_RULES, RECOVERY_RULES, pack_calls
+from rayraft.machine.wire.requests import ENUM_NAME_RULES, LATEST_RULES, pack_calls
 from rayraft.ray.startup.initial_class import NodeMachine, make_blank_machine
 from tests.machine.support import ask, restored, run, saved
 from tests.model.processes import Process, separate_processes
@@ -97,7 +97,7 @@ def test_enum_members_that_were_stored_by_name_are_compared_by_value(monkeypatch
     assert not swap(store, "status", {HTTPStatus.CREATED: 1})
     assert not swap(store, "access", access.READ | access.WRITE)
     with monkeypatch.context() as patch:
-        patch.setattr(APPLY_CONTEXT, "rules", RECOVERY_RULES - 1)
+        patch.setattr(APPLY_CONTEXT, "rules", ENUM_NAME_RULES - 1)
         assert not swap(store, "status", {HTTPStatus.OK: 1})
     assert swap(store, "status", {HTTPStatus.OK: 1})
     assert swap(store, "access", access.READ | access.OWN)

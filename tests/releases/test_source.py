@@ -19,7 +19,7 @@ from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.pickling.arguments import pickle_value
 from rayraft.machine.pickling.bytecode import guarded_loads
 from rayraft.machine.pickling.unpickling import loads_result
-from rayraft.machine.wire.requests import RECOVERY_RULES, pack_calls
+from rayraft.machine.wire.requests import MISSING_CODE_RULES, pack_calls
 from tests.machine.support import saved
 from tests.model.processes import Process, separate_processes
 from tests.releases.source import CELL, FILE, PROGRAM, run_cell
@@ -29,7 +29,7 @@ SAMPLES = sorted(Path(__file__).parent.glob(f"*/{FILE}"))
 
 @pytest.fixture(params=SAMPLES, ids=lambda path: path.parent.name)
 def sample(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Any]]:
-    monkeypatch.setattr(APPLY_CONTEXT, "rules", RECOVERY_RULES)
+    monkeypatch.setattr(APPLY_CONTEXT, "rules", MISSING_CODE_RULES)
     with separate_processes():
         Process().activate()
         yield msgspec.msgpack.decode(lzma.decompress(request.param.read_bytes()))

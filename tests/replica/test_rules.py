@@ -1,7 +1,9 @@
 """Commands run under the rules of their log entry, which every member must support."""
 
 import io
+import re
 from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -127,3 +129,10 @@ def test_invalid_ttl_in_a_command_changes_nothing(store_class: Any) -> None:
         assert sessions.get("ann") == "old"
         sandbox.advance(2 * HOUR)
         assert not sessions.contains("ann")
+
+
+def test_only_the_context_compares_the_rules_of_an_entry() -> None:
+    """A comparison elsewhere would hide whether it means a command or the whole entry."""
+    comparison = re.compile(r"APPLY_CONTEXT\.rules (<|>|==|!=)")
+    sources = Path(rayraft.__file__).parent.rglob("*.py")
+    assert not [path for path in sources if comparison.search(path.read_text())]

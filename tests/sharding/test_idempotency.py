@@ -3,7 +3,6 @@
 import pytest
 
 import rayraft
-from rayraft.client.handle import accepts_keys
 from rayraft.machine import idempotency
 from rayraft.machine.calls import decode_results
 from rayraft.machine.idempotency import ALL_SLOTS, USER_KEYS, IdempotencyKeys
@@ -16,7 +15,6 @@ PEOPLE = "abcdefghijkl"
 @pytest.mark.long
 def test_repeats_return_the_first_outcome_after_growing_and_shrinking():
     with spread(1, 2) as diary, diary.handle() as handle:
-        assert accepts_keys(handle)
 
         def send_all():
             for who in PEOPLE:
@@ -65,7 +63,7 @@ def test_keys_of_all_slots_go_to_each_target_once_and_without_their_results(monk
         assert all(keys_of(number).find(USER_KEYS, "old") for number in range(3))
 
 
-def test_batch_stays_until_its_target_has_no_older_nodes():
+def test_move_in_an_older_log_refuses_the_keys_of_batches():
     with spread(5, 2) as diary, diary.handle() as handle:
 
         def send_batches():
@@ -84,14 +82,12 @@ def test_batch_stays_until_its_target_has_no_older_nodes():
         send_batches()
 
 
-def test_keys_are_refused_while_a_shard_has_older_nodes():
+def test_keys_are_refused_in_an_older_log_and_with_chunks():
     with spread(3, 2) as diary, diary.handle() as handle:
         for group in diary.groups:
             group.log.rules = FRAGMENT_RULES
         with pytest.raises(rayraft.BadCall, match="on every node"):
             handle.options(idempotency_key="key").note("a", 1)
-        diary.groups[0].log.rules = ACTOR_RULES
-        assert not accepts_keys(handle)
         assert handle.count() == 0
         with pytest.raises(rayraft.BadConfiguration, match="chunked"):
             handle.options(chunked=True).options(idempotency_key="key")

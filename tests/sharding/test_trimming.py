@@ -15,7 +15,7 @@ from rayraft.machine.sharding.attributes import trimming
 from rayraft.machine.sharding.attributes.trimming import DROP_COPIES, FIND_COPIES
 from rayraft.machine.sharding.routes import initial_shard_for_key
 from rayraft.machine.sharding.shard import BROADCAST_CALL, THIS_SHARD_ONLY
-from rayraft.machine.wire.requests import LATEST_RULES, RECOVERY_RULES
+from rayraft.machine.wire.requests import LATEST_RULES, TRIMMING_RULES
 from rayraft.sharding.trimming import trim_shards
 from tests.machine.shards import Shards
 from tests.machine.support import ask, restored, run, saved
@@ -84,7 +84,7 @@ def trim(shards: Shards) -> None:
 
 def stored_untrimmed(cls: type) -> Started:
     store = Started(cls)
-    APPLY_CONTEXT.rules = RECOVERY_RULES - 1
+    APPLY_CONTEXT.rules = TRIMMING_RULES - 1
     store.start(2)
     APPLY_CONTEXT.rules = LATEST_RULES
     assert total(store) == 240

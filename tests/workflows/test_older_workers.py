@@ -12,7 +12,7 @@ import pytest
 import rayraft
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.sealed import Sealed, same
-from rayraft.machine.wire.requests import RECOVERY_RULES
+from rayraft.machine.wire.requests import WORKER_SCRIPT_RULES
 from rayraft.testing import Sandbox
 from tests.coordination.support import Processes
 from tests.workflows.support import anew, crash, do, log  # noqa: F401
@@ -41,7 +41,7 @@ def coordinator() -> Iterator[Any]:
         yield sandbox.start(rayraft.Coordinator)
 
 
-@pytest.mark.parametrize(("rules", "is_same"), [(RECOVERY_RULES - 1, False), (RECOVERY_RULES, True)])
+@pytest.mark.parametrize(("rules", "is_same"), [(WORKER_SCRIPT_RULES - 1, False), (WORKER_SCRIPT_RULES, True)])
 def test_value_equals_its_copy_except_in_an_older_log(
     define_in: DefineClass, monkeypatch: pytest.MonkeyPatch, rules: int, is_same: bool
 ) -> None:

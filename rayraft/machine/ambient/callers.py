@@ -39,7 +39,7 @@ _READERS_OF_INSTALLATION = (_INCIDENTAL_PACKAGES - {"importlib"}) | {
 def is_in_current_command() -> bool:
     """Return whether this thread runs a user's command that was logged under `AMBIENT_RULES` or later."""
     context = APPLY_CONTEXT
-    return context.entry_services is not None and context.rules >= AMBIENT_RULES and context.is_in_command()
+    return context.entry_services is not None and not context.entry_predates(AMBIENT_RULES) and context.is_in_command()
 
 
 def is_users_reading(frame: FrameType | None) -> bool:

@@ -17,7 +17,7 @@ from rayraft.machine.ambient.callers import is_in_current_command, is_users_read
 from rayraft.machine.ambient.entry_clock import NS_PER_MS, Reading
 from rayraft.machine.api.apply_context import APPLY_CONTEXT, CONSTRUCTOR
 from rayraft.machine.api.context import QUERY_TIME, now, wall_time
-from rayraft.machine.wire.requests import RECOVERY_RULES
+from rayraft.machine.wire.requests import SYSTEM_CALL_RULES
 from rayraft.util.redirect import Function, builtin_subclass, redirect_builtin, redirect_class_method
 
 NS_PER_SECOND = 1_000_000_000
@@ -110,8 +110,8 @@ def _query_log_time_ns() -> int:
 
 def _read_clock(convert: Callable[[int], float], original: Function, clock: int, /) -> Any:
     real = original(clock)  # raises the usual errors
-    if is_in_current_command() and APPLY_CONTEXT.rules < RECOVERY_RULES:  # a reading would advance the entry's clock
-        return real
+    if is_in_current_command() and APPLY_CONTEXT.entry_predates(SYSTEM_CALL_RULES):
+        return real  # a reading would advance the entry's clock
     return convert(wall_ns() if clock == time.CLOCK_REALTIME else _monotonic_ns())
 
 

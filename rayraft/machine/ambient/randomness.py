@@ -17,7 +17,7 @@ from rayraft.machine.ambient.clocks import wall_ns
 from rayraft.machine.ambient.entry_clock import NS_PER_MS
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.pickling.global_generators import GlobalGenerators
-from rayraft.machine.wire.requests import RECOVERY_RULES
+from rayraft.machine.wire.requests import SYSTEM_CALL_RULES
 from rayraft.util.redirect import Function, builtins_of, redirect_builtin, redirect_python_function
 
 _SEED_BITS = 256
@@ -67,7 +67,7 @@ def _urandom(original: Function, size: int, /) -> bytes:
 
 def _getrandom(original: Function, size: int, flags: int = 0) -> bytes:
     real: bytes = original(size, flags)
-    return APPLY_CONTEXT.draw_bytes(size) if APPLY_CONTEXT.rules >= RECOVERY_RULES else real
+    return real if APPLY_CONTEXT.entry_predates(SYSTEM_CALL_RULES) else APPLY_CONTEXT.draw_bytes(size)
 
 
 def _draw_bits(count: int) -> int:

@@ -46,8 +46,8 @@ class ApplyContext:
     def __init__(self) -> None:
         self.time: int | None = None  # log time in ms; None outside a node
         self.bootstrap_time = 0  # Unix time in s of the group's bootstrap, restore or recovery; 0 if unknown
-        self.rules = 0  # those of the command's `CommandBatch`
-        self.hashes_linearly = False  # likewise
+        self.rules = 0  # those of the latest `CommandBatch`; ask `predates` about them
+        self.hashes_linearly = False  # that of the command's `CommandBatch`
         self.services: Services | None = None  # set only while a command runs
         self.entry_services: Services | None = None  # set for the whole entry, if it may run a user's code
         self.is_in_guard = False  # a command's guard is running, without the services
@@ -61,7 +61,7 @@ class ApplyContext:
     @property
     def command_purpose(self) -> Purpose:
         """How the running command treats the script classes in its arguments."""
-        return Purpose.COMMAND if self.rules >= CLASS_RULES else Purpose.LEGACY_COMMAND
+        return Purpose.LEGACY_COMMAND if self.entry_predates(CLASS_RULES) else Purpose.COMMAND
 
     def is_in_command(self) -> bool:
         """Return whether this thread is running a user's command or its guard.
@@ -74,6 +74,13 @@ class ApplyContext:
     def predates(self, rules: int) -> bool:
         """Return whether a command is running that was logged before these rules."""
         return self.services is not None and self.rules < rules
+
+    def entry_predates(self, rules: int) -> bool:
+        """Like `predates`, for the parts of an entry that run outside its commands, such as guards and checks.
+
+        Between entries, this answers for the last one.
+        """
+        return self.rules < rules
 
     def draw_bytes(self, size: int) -> bytes:
         """Return the running command's next random bytes. Replays depend on this formula."""
@@ -99,7 +106,7 @@ class ApplyContext:
     @contextmanager
     def during_users_entry(self, services: Services) -> Iterator[None]:
         """Let the commands of the current entry use the object's own clock and global generators."""
-        seed_of = self._generator_seed if self.rules >= AMBIENT_RULES else None
+        seed_of = None if self.entry_predates(AMBIENT_RULES) else self._generator_seed
         self.entry_services = services
         try:
             services.generators.begin_entry(seed_of)

@@ -19,7 +19,7 @@ from rayraft.machine.api.services import DRY_RUN_SERVICES, Services
 from rayraft.machine.api.timers import AtEnd, Timer
 from rayraft.machine.calls import encode_call
 from rayraft.machine.disk.rows import CURRENT
-from rayraft.machine.wire.requests import RECOVERY_RULES, TIMER_RULES
+from rayraft.machine.wire.requests import OWNED_KEY_RULES, TIMER_RULES
 from rayraft.util.parameters import Duration, to_seconds
 
 
@@ -93,7 +93,7 @@ def after(seconds: Duration, method: Callable[..., Any], *args: Any, **kwargs: A
     Raises BadCall in a query, if ``method`` belongs to another object, or if the call cannot be serialized.
     """
     name = _method_name(method, "after(seconds, method, ...)")
-    if APPLY_CONTEXT.rules >= TIMER_RULES or APPLY_CONTEXT.services is None:
+    if not APPLY_CONTEXT.predates(TIMER_RULES):
         seconds = to_seconds(seconds)
     if not (isinstance(seconds, Real) and 0 <= float(seconds) < 1e9):
         raise BadCall(f"after(seconds, ...) takes a non-negative number of seconds, not {seconds!r}")
@@ -117,7 +117,8 @@ def on_process_exit(process: str, method: Callable[..., Any], *args: Any, **kwar
     services = _services_for_command("on_process_exit")
     if services is None:
         return 0
-    if process == str(True) and APPLY_CONTEXT.rules >= RECOVERY_RULES:  # how `KeyValue.put` passes on ``owned=True``
+    lacks_owner = process == str(True)  # how `KeyValue.put` passes on ``owned=True``
+    if lacks_owner and not APPLY_CONTEXT.entry_predates(OWNED_KEY_RULES):
         raise BadCall(
             "put(owned=True) was called by another command, which cannot tell who its caller is, so the key has no "
             "owner. Pass rayraft.this_process() to that command, and give that value as owned"
@@ -192,7 +193,7 @@ def _method_name(method: Callable[..., Any], call: str) -> str:
             "method without one that checks the condition"
         )
     services = DRY_RUN_SERVICES.get() or APPLY_CONTEXT.services
-    if APPLY_CONTEXT.rules < TIMER_RULES or services is None:
+    if APPLY_CONTEXT.entry_predates(TIMER_RULES) or services is None:
         return method.__name__
     return _scheduled_method_name(method, method.__self__ if services.owner is None else services.owner, call)
 

@@ -12,7 +12,7 @@ from rayraft.machine.api.coroutines import synchronous
 from rayraft.machine.api.decorators import RAY_TRACE_PARAMETER, Guard, Mark, guard_signatures, method_guard
 from rayraft.machine.calls import Raised
 from rayraft.machine.pickling.arguments import SealedArguments, sealed_arguments
-from rayraft.machine.wire.requests import ACTOR_RULES
+from rayraft.machine.wire.requests import ACTOR_RULES, GUARD_RULES
 from rayraft.util.annotations import signature_of
 
 # Handles find such methods under these keys of the sealed arguments, which every version passes on unchanged.
@@ -86,7 +86,7 @@ class MethodGuard:
 
     def holds(self, obj: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
         """Evaluate the guard on normalized arguments."""
-        if self._has_false_parameter and APPLY_CONTEXT.rules == ACTOR_RULES:  # old logs must fail as they did
+        if self._has_false_parameter and _is_entry_of_first_guards():  # old logs must fail as they did
             return bool(self._guard(obj, *args, **kwargs, **{RAY_TRACE_PARAMETER: None}))
         verdict = self._guard(obj, *args, **kwargs) if self._takes_arguments else self._guard(obj)
         if inspect.iscoroutine(verdict):
@@ -113,3 +113,7 @@ def bind_query(obj: Any, name: str, guards: Mapping[str, MethodGuard]) -> Callab
         return partial(guards[name.removesuffix(GUARD_SUFFIX)].holds, obj)
     query = synchronous(getattr(obj, name))
     return partial(guards[name].run_query, obj, query) if name in guards else query
+
+
+def _is_entry_of_first_guards() -> bool:
+    return APPLY_CONTEXT.entry_predates(GUARD_RULES) and not APPLY_CONTEXT.entry_predates(ACTOR_RULES)

@@ -132,7 +132,7 @@ class ArgumentClasses:
 
     def applies(self) -> bool:
         """Return whether the running command or query uses `loads`, as opposed to the canonical classes."""
-        is_current_command = APPLY_CONTEXT.services is not None and APPLY_CONTEXT.rules >= DEFINITION_RULES
+        is_current_command = APPLY_CONTEXT.services is not None and not APPLY_CONTEXT.predates(DEFINITION_RULES)
         return self._is_enabled and (self._is_started or is_current_command)
 
     def loads(self, data: bytes | memoryview, origin: PickleOrigin) -> Any:

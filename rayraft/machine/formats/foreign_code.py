@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 from rayraft.errors import ClassNotLoadable, Unreadable
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.pickling import cloudpickle_private
-from rayraft.machine.wire.requests import RECOVERY_RULES
+from rayraft.machine.wire.requests import MISSING_CODE_RULES
 
 _MARKER: Final = b"rayraft: foreign code\0"  # starts the constant of a placeholder
 _STORED_AS_BYTECODE: Final = "was stored as the bytecode of another version of Python"
@@ -154,7 +154,7 @@ def refuse_foreign_code(held: bytes) -> NoReturn:
     """Placeholders call this. A node stops if it lacks its class, or code that a logged command has run before."""
     stored = _held_in([held])
     assert stored is not None
-    stops_node = stored.is_in_group_class or APPLY_CONTEXT.predates(RECOVERY_RULES)
+    stops_node = stored.is_in_group_class or APPLY_CONTEXT.predates(MISSING_CODE_RULES)
     raise (ClassNotLoadable if stops_node else Unreadable)(describe_missing(stored.qualified_name or stored.name))
 
 

@@ -10,7 +10,7 @@ from xxhash import xxh3_128
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.hashing.columns import encode_plain, hash_chunk
 from rayraft.machine.hashing.digest import Scheme, digest_of
-from rayraft.machine.wire.requests import RECOVERY_RULES
+from rayraft.machine.wire.requests import RESULT_CHUNK_RULES
 from rayraft.util.plain_trees import PLAIN_TYPES
 
 _MAX_ITEMS_HASHED_SEPARATELY = 1000
@@ -20,7 +20,7 @@ _SCHEME = Scheme(xxh3_128, min_chunked_list=8)
 
 def older_comparable_bytes(result: Any, content: Callable[[Any], Any]) -> bytes:
     """Return bytes that are equal for equal results."""
-    if APPLY_CONTEXT.rules >= RECOVERY_RULES:
+    if not APPLY_CONTEXT.entry_predates(RESULT_CHUNK_RULES):
         encoded = encode_plain(result, _MAX_PLAIN_ITEMS, _MAX_PLAIN_BYTES)
         return digest_of(result, content, hash_chunk, _SCHEME) if encoded is None else encoded[0]
     kind = type(result)

@@ -9,7 +9,7 @@ from rayraft.machine.hashing.columns import hash_chunk
 from rayraft.machine.hashing.tags import TaggedContent, UnchangedContent
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.sessions import SessionTable
-from rayraft.machine.wire.requests import CHUNK_RULES, RECOVERY_RULES
+from rayraft.machine.wire.requests import CHUNK_RULES, LINEAR_DIGEST_RULES, SECOND_DIGEST_RULES
 
 
 class StateDigests:
@@ -70,13 +70,13 @@ class StateDigests:
         digest = self.with_sessions(self._logged_digest(content))
         if not (isinstance(content, TaggedContent) and content.images.has_images):
             return digest + bytes([content.flags])
-        if self._sessions.rules >= RECOVERY_RULES:  # a replay must reproduce at least what is outside the images
+        if self._sessions.rules >= SECOND_DIGEST_RULES:  # a replay must reproduce at least what is outside the images
             digest += self._logged_digest(TaggedContent(self.tag, omits_images=True))
         return digest + bytes([content.flags | tags.HAS_IMAGES])
 
     def for_operators(self) -> bytes:
         """Return a hash of the object alone, in a form that every member computes."""
-        if self._machine.has_user_class and self._sessions.rules >= RECOVERY_RULES:
+        if self._machine.has_user_class and self._sessions.rules >= LINEAR_DIGEST_RULES:
             return self._machine.linear_digest(TaggedContent(self.tag))
         return self.of_object()
 

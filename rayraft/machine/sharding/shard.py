@@ -23,7 +23,7 @@ from rayraft.machine.sharding.routes import (
     slot_for_key,
 )
 from rayraft.machine.streamed_queries import STREAMED_QUERY
-from rayraft.machine.wire.requests import ACTOR_RULES, RECOVERY_RULES
+from rayraft.machine.wire.requests import ACTOR_RULES, STREAMED_QUERY_RULES
 
 if TYPE_CHECKING:
     from rayraft.machine.formats.moves import SlotIndex
@@ -265,7 +265,7 @@ class Shard:
                         else [STALE_BROADCAST_CALL]
                     )
                 elif method == STREAMED_QUERY:  # it checks its own key when it runs
-                    must_load = is_logged and APPLY_CONTEXT.rules >= RECOVERY_RULES
+                    must_load = is_logged and not APPLY_CONTEXT.entry_predates(STREAMED_QUERY_RULES)
                 else:
                     keys += self._decode_keys(calls, number, routes, names, must_load=must_load)
         is_idle = self.index is None and self.row_index is None and not self.is_resharding

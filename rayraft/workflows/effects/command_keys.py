@@ -1,11 +1,10 @@
 """Gives a workflow's commands idempotency keys, so that a crash before their history entry does not repeat them."""
 
 import secrets
-import time
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any
 
-from rayraft.client.handle import Handle, accepts_keys, group_of
+from rayraft.client.handle import group_of
 from rayraft.client.idempotency import IdempotencyKey
 from rayraft.client.waiting import WaitGenerator, wait
 from rayraft.errors import BadCall
@@ -16,8 +15,6 @@ from rayraft.workflows.outcomes import check_size, pack
 
 if TYPE_CHECKING:
     from rayraft.workflows.engine.execution import HistorySlot, RunExecution
-
-PROBE_INTERVAL_SECONDS = 10.0  # while a group refuses keys, because each probe costs a commit
 
 
 class CommandKeys:
@@ -31,19 +28,10 @@ class CommandKeys:
         self._run = run
         self._nonce = b""
         self._is_stored = False
-        self._next_probe_at: dict[str, float] = {}  # by the name of a call whose group has refused keys
 
-    def key_for(self, claim: HistorySlot, target: Any) -> CommandKey | None:
-        """Return the key of a new call to a handle or method, or None if its group's rules predate keys.
-
-        May block, and raise what a call to that group raises.
-        """
+    def key_for(self, claim: HistorySlot) -> CommandKey:
+        """Return the key of a new call to a handle or method."""
         name = claim.call.partition("(")[0].partition("[")[0]
-        if name in self._next_probe_at and time.monotonic() < self._next_probe_at[name]:
-            return None
-        if not (accepts_keys(target) if isinstance(target, Handle) else target._accepts_keys()):
-            self._next_probe_at[name] = time.monotonic() + PROBE_INTERVAL_SECONDS
-            return None
         with self._run.history.lock:
             if not self._nonce:
                 stored = self._run.history.entries.get(NONCE)

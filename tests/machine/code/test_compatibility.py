@@ -24,7 +24,7 @@ from rayraft.machine.disk.disk_dict import stored_table_of
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.pickling.by_value import dumps_without_source
 from rayraft.machine.pickling.recursion import dump_object
-from rayraft.machine.wire.requests import LATEST_RULES, RECOVERY_RULES, pack_calls
+from rayraft.machine.wire.requests import LATEST_RULES, MIGRATION_CHECK_RULES, pack_calls
 from rayraft.ray.startup.initial_class import NodeMachine
 from tests.machine.support import run, saved
 
@@ -417,7 +417,7 @@ def test_a_value_that_is_already_unreadable_does_not_block_upgrades(group: Deplo
     group.run_cell(TUPLE + "    price: int\n")
     packed = pack_class(group.script["Store"])
     with group.on_node(), pytest.MonkeyPatch.context() as patch:
-        patch.setattr(APPLY_CONTEXT, "rules", RECOVERY_RULES - 1)
+        patch.setattr(APPLY_CONTEXT, "rules", MIGRATION_CHECK_RULES - 1)
         run(group.machine, UPGRADE_COMMAND, 0, packed)  # as an older log replays it, without a dry run
     group.run_cell(TUPLE + "    cost: int\n")
     group.upgrade()

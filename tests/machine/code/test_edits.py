@@ -10,7 +10,7 @@ from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.code.classes import pack_class, with_new_attribute_values
 from rayraft.machine.code.migration import new_attributes
 from rayraft.machine.objects import UPGRADE_COMMAND
-from rayraft.machine.wire.requests import RECOVERY_RULES
+from rayraft.machine.wire.requests import STORED_EDIT_RULES
 from tests.machine.code.test_compatibility import Deployment
 from tests.machine.code.test_compatibility import group as group
 from tests.machine.support import run
@@ -155,7 +155,7 @@ def test_each_stored_object_gets_its_own_value_of_a_new_field(notebook: Notebook
 
 def test_older_entry_refuses_a_new_field_with_a_factory(notebook: Notebook, monkeypatch: pytest.MonkeyPatch) -> None:
     notebook.start(item=DATACLASS)
-    monkeypatch.setattr(APPLY_CONTEXT, "rules", RECOVERY_RULES - 1)
+    monkeypatch.setattr(APPLY_CONTEXT, "rules", STORED_EDIT_RULES - 1)
     with pytest.raises(UpgradeFailed, match=r"without the new field tags\. Set it in __setstate__"):
         notebook.edit(item=DATACLASS + TAGS)
 

@@ -17,7 +17,6 @@ from rayraft.machine.code.classes import load_class, pack_class, with_new_attrib
 from rayraft.machine.code.migration import NO_NEW_ATTRIBUTES, new_attributes
 from rayraft.machine.code.remedies import generate_migration_hook
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
-from rayraft.machine.wire.requests import RECOVERY_RULES
 from tests.machine.support import run
 
 
@@ -118,13 +117,6 @@ def test_new_attributes_are_found_when_the_constructor_signature_changes() -> No
 
 def test_upgrade_adds_no_attributes_if_the_class_is_unchanged() -> None:
     assert found(Till) == NO_NEW_ATTRIBUTES
-
-
-def test_older_members_get_no_values_beside_a_migration_and_cannot_skip_one() -> None:
-    loaded = load_class(pack_class(Hooked))
-    assert new_attributes(Till(), loaded, MACHINE, RECOVERY_RULES - 1) == NO_NEW_ATTRIBUTES
-    with pytest.raises(UpgradeFailed, match="would run a second time"):
-        new_attributes(Hooked(), loaded, MACHINE, RECOVERY_RULES - 1)
 
 
 def test_upgrade_is_rejected_if_a_custom_setstate_would_leave_new_attributes_unset() -> None:

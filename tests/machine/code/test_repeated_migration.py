@@ -7,7 +7,7 @@ import pytest
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.code.classes import pack_class
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
-from rayraft.machine.wire.requests import LATEST_RULES, RECOVERY_RULES
+from rayraft.machine.wire.requests import LATEST_RULES, MIGRATE_ONCE_RULES
 from tests.machine.disk.support import on_engine
 from tests.machine.support import run
 
@@ -69,7 +69,7 @@ def test_migration_that_stays_in_the_class_is_skipped_until_it_has_been_removed(
 
 
 def test_older_entry_runs_the_migration_again(bank: Bank, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(APPLY_CONTEXT, "rules", RECOVERY_RULES - 1)
+    monkeypatch.setattr(APPLY_CONTEXT, "rules", MIGRATE_ONCE_RULES - 1)
     bank.upgrade(1, TO_CENTS)
     bank.upgrade(2, TO_CENTS)
     assert run(bank.machine, "read") == (50_000, 2)

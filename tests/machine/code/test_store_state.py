@@ -270,12 +270,6 @@ def test_upgrade_in_an_earlier_log_replays_with_the_inherited_state(
     assert "versions" in ask(machine, "look")["n"]
 
 
-def test_upgrade_waits_for_an_absent_member_that_may_run_the_previous_release() -> None:
-    loaded = load_class(pack_class(WithTuple))
-    with pytest.raises(rayraft.UpgradeFailed, match="absent members"):
-        new_attributes(Stored(), loaded, cloudpickle.dumps((Stored, (), {})), WHOLE_STATE_RULES - 1)
-
-
 def test_changes_in_a_built_in_class_are_not_logged_as_edits() -> None:
     installed = f"'a' was upgraded to the installed version (rayraft {__version__}) of"
     inherited = ["rayraft.machine.keyvalue.KeyValue.put"]

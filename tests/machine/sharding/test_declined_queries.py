@@ -5,12 +5,12 @@ from typing import Any
 import pytest
 
 from rayraft.errors import ClassNotLoadable
-from rayraft.machine.calls import KEY_PROBE, KEYED_CALL_METHOD, decode_results, encode_call
+from rayraft.machine.calls import KEYED_CALL_METHOD, decode_results, encode_call, encode_keyed
 from rayraft.machine.idempotency import USER_KEYS
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.sharding.routes import HASH_SLOT_COUNT
 from rayraft.machine.streamed_queries import to_streamed
-from rayraft.machine.wire.requests import RECOVERY_RULES, CommandBatch, Status, encode_batch, encode_request
+from rayraft.machine.wire.requests import STREAMED_QUERY_RULES, CommandBatch, Status, encode_batch, encode_request
 from rayraft.raft.types import Entry, EntryKind
 from rayraft.replica.faults.call_by_call import CallByCallMachine
 from tests.machine.support import Log, replicated
@@ -36,7 +36,7 @@ def apply_after_a_declined_query(call: bytes, *, is_call_by_call: bool) -> bytes
     machine.services.shard.owned_slots = bytearray(HASH_SLOT_COUNT)
     query = to_streamed(encode_call("get", ("a",), {}))
     request = encode_request(session, 1, 0, [query, call])
-    batch = CommandBatch(2, [request], opened=True, rules=RECOVERY_RULES)
+    batch = CommandBatch(2, [request], opened=True, rules=STREAMED_QUERY_RULES)
     entry = Entry(2, 1, EntryKind.COMMAND, encode_batch(batch))
     target = CallByCallMachine(machine.machine, entry, (), lambda *_: None) if is_call_by_call else None
     [(_, answer)] = machine.apply(entry, target)
@@ -57,7 +57,7 @@ def test_node_that_lacks_a_module_stops_where_the_others_reject_the_request(
         apply_after_a_declined_query(call, is_call_by_call=is_call_by_call)
 
 
-@pytest.mark.parametrize("call", [KEY_PROBE, b"\x01"], ids=["key probe", "malformed"])
+@pytest.mark.parametrize("call", [encode_keyed(0, "", b"", b""), b"\x01"], ids=["key probe", "malformed"])
 def test_call_whose_keys_no_node_can_read_stops_none(call: bytes) -> None:
     answer = apply_after_a_declined_query(call, is_call_by_call=False)
     assert answer[0] == Status.OK

@@ -2,7 +2,6 @@
 
 # ruff: noqa: F811
 import asyncio
-import math
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -14,17 +13,15 @@ import pytest
 
 import rayraft
 from rayraft import Flow, Latch, Queue
-from rayraft.client import handle as handles
 from rayraft.client.handle import group_of
 from rayraft.client.transactions import TransactionView
-from rayraft.errors import BadCall, CommandTimeout
-from rayraft.machine.wire.requests import ACTOR_RULES
+from rayraft.errors import BadCall
 from rayraft.testing import Sandbox
 from rayraft.workflows.effects import command_keys
 from rayraft.workflows.engine import worker
 from rayraft.workflows.engine.recording import Recorder
 from tests.coordination.support import Processes
-from tests.sharding.test_handle import kv as older_shards  # noqa: F401
+from tests.sharding.test_handle import kv as sharded  # noqa: F401
 from tests.sharding.test_handle import stores  # noqa: F401
 from tests.support import until
 from tests.workflows.effects.test_flow_object_calls import INCREMENTS, bump, coord, increment, kv, sandbox  # noqa: F401
@@ -94,13 +91,6 @@ class Counter:
 @pytest.fixture
 def counter(sandbox: Sandbox) -> Any:
     return sandbox.start(Counter)
-
-
-@pytest.fixture
-def sharded(older_shards: Any, stores: list[Any]) -> Any:
-    for store in stores:
-        store.log.rules = ACTOR_RULES
-    return older_shards
 
 
 # --- the key is the same ----------------------------------------------------------------------------------------------
@@ -422,52 +412,13 @@ def test_the_users_own_key_takes_precedence(coord: Any, kv: Any) -> None:
     assert [Flow(coord, name, count_with_own_key, kv).result() for name in "ab"] == [(1, 1, [1])] * 2
 
 
-# --- older groups, and the cost ---------------------------------------------------------------------------------------
+# --- the cost ---------------------------------------------------------------------------------------------------------
 
 
 def three_commands(kv: Any) -> None:
     for _ in range(3):
         kv.increment("n")
     do("end")
-
-
-def twice(how: str, kv: Any) -> None:
-    send = batch_of_two if how == "batch" else INCREMENTS[how]
-    send(kv)
-    do("between")
-    send(kv)
-
-
-def test_a_group_with_older_nodes_gets_no_keys_and_one_probe(
-    coord: Any, kv: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    probes: list[Any] = []
-    monkeypatch.setattr(command_keys, "PROBE_INTERVAL_SECONDS", math.inf)
-    monkeypatch.setattr(handles, "accepts_keys", lambda handle: probes.append(handle))
-    monkeypatch.setattr(handles, "keyed", lambda *_: pytest.fail("a key was sent"))
-    crash(Flow(coord, "run", three_commands, kv), "end")
-    assert (kv.get("n"), len(probes), entries(coord)) == (3, 1, [":1", ":2", ":3"])
-
-
-@pytest.mark.parametrize("how", ["blocking", "remote", "batch", "transaction"])
-def test_a_run_continues_while_its_group_is_upgraded(
-    coord: Any, older_shards: Any, stores: list[Any], how: str
-) -> None:
-    crash(run := Flow(coord, "run", twice, how, older_shards), "between")
-    for store in stores:
-        store.log.rules = ACTOR_RULES
-    interrupted(run).result()
-    assert older_shards.get("n") == (4 if how == "batch" else 2)
-
-
-@pytest.mark.parametrize("how", ["blocking", "remote"])
-def test_an_unanswered_probe_is_the_outcome_of_the_call(coord: Any, kv: Any, how: str) -> None:
-    def time_out(_: Any) -> bool:
-        raise CommandTimeout("no reply", outcome_known=False)
-
-    with mock.patch.object(handles, "accepts_keys", time_out), pytest.raises(CommandTimeout, match="no reply"):
-        Flow(coord, "run", increment, how, kv).result()
-    assert Flow(coord, "run", increment, how, kv).result() == 1
 
 
 def test_keys_cost_one_entry_per_history(coord: Any, kv: Any) -> None:

@@ -21,7 +21,6 @@ from tests.support import until
 from tests.workflows.effects.test_flow_command_keys import (  # noqa: F401
     call,
     interrupted,
-    older_shards,
     sharded,
     stores,
 )

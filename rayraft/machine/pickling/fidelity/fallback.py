@@ -22,7 +22,7 @@ from rayraft.machine.pickling.fidelity.subclasses import (
     is_whole_without_constructor,
     overrides,
 )
-from rayraft.machine.wire.requests import FALLBACK_RULES, RECOVERY_RULES
+from rayraft.machine.wire.requests import FALLBACK_RULES, NESTED_CLASS_RULES
 
 _INCOMPLETE_OBJECT_ERRORS = (AssertionError, AttributeError, LookupError, RecursionError, TypeError, ValueError)
 _VALUE_TYPES = (tuple, str, bytes, int, float)
@@ -102,7 +102,7 @@ class _FallbackUnpickler(pickle._Unpickler):
         except AttributeError:
             # The first unpickler may have reset itself to protocol 0, which has no dotted names.
             outer, _, inner = name.rpartition(".")
-            if not outer or APPLY_CONTEXT.predates(RECOVERY_RULES):
+            if not outer or APPLY_CONTEXT.predates(NESTED_CLASS_RULES):
                 raise
             return getattr(self.find_class(module, outer), inner)
 

@@ -19,7 +19,7 @@ from rayraft.machine.pickling.fidelity.subclasses import PICKLING_HOOKS, overrid
 from rayraft.machine.pickling.fidelity.survey import Survey, Traversal, is_pandas_class, is_subclass
 from rayraft.machine.pickling.fidelity.tensors import TensorReducer, reduce_optimizer, reduce_untyped_storage
 from rayraft.machine.pickling.locks import is_held, is_lock_class, reduce_lock, replacement_for, saves_locks
-from rayraft.machine.wire.requests import RECOVERY_RULES
+from rayraft.machine.wire.requests import SHARED_CLOSURE_RULES
 
 Reduce = Callable[[Any], Any]
 _DICT_VIEWS = {
@@ -61,7 +61,7 @@ class _ClosurePickler(SourcePickler):
 
     def _function_getnewargs(self, function: FunctionType) -> tuple[Any, ...]:
         *others, closure = super()._function_getnewargs(function)
-        if closure is None or APPLY_CONTEXT.predates(RECOVERY_RULES):
+        if closure is None or APPLY_CONTEXT.predates(SHARED_CLOSURE_RULES):
             return *others, closure
         pairs = zip(function.__closure__ or (), closure, strict=True)
         return *others, tuple(self._new_cells.setdefault(id(old), (old, new))[1] for old, new in pairs)

@@ -18,7 +18,7 @@ from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.class_cache import cache_per_class
 from rayraft.machine.pickling.fidelity.deferred import Deferred
 from rayraft.machine.pickling.fidelity.losses import COUNTER_ATTRIBUTES, Report
-from rayraft.machine.wire.requests import RECOVERY_RULES
+from rayraft.machine.wire.requests import OWN_NAMESPACE_RULES, RESULT_SUBCLASS_RULES
 
 PICKLING_HOOKS = "__reduce__", "__reduce_ex__", "__getstate__", "__setstate__", "__getnewargs__", "__getnewargs_ex__"
 # The methods that pickle calls to rebuild each container. A subclass comes before its base.
@@ -80,7 +80,7 @@ def error_reducer(cls: type) -> Callable[[Any], Any] | None:
 
 def reduce_in_message(obj: Any) -> Any:
     """Reduce an argument or a result as in a snapshot. NotImplemented selects ordinary pickling."""
-    if not issubclass(type(obj), _BASES) or APPLY_CONTEXT.predates(RECOVERY_RULES):
+    if not issubclass(type(obj), _BASES) or APPLY_CONTEXT.predates(RESULT_SUBCLASS_RULES):
         return NotImplemented
     reducer = _message_reducer(type(obj))
     return NotImplemented if reducer is None else reducer(obj)
@@ -172,7 +172,7 @@ def _is_plain_data(value: Any) -> bool:
 def _is_own_namespace(container: Any) -> bool:
     """Return whether a dict's items are also its attributes, as after ``self.__dict__ = self``."""
     has_attributes = bool(type(container).__dictoffset__)
-    return has_attributes and vars(container) is container and not APPLY_CONTEXT.predates(RECOVERY_RULES)
+    return has_attributes and vars(container) is container and not APPLY_CONTEXT.predates(OWN_NAMESPACE_RULES)
 
 
 def _reduce_attribute_dict(container: Any) -> Any:

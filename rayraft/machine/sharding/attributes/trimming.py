@@ -23,7 +23,7 @@ from rayraft.machine.sharding.by_key import declared_attributes
 from rayraft.machine.sharding.moves.commands import Mover
 from rayraft.machine.sharding.moves.partitions import KEY_VALUE_DATA, NO_SLOT, delete_rows, is_key_value, slot_for_row
 from rayraft.machine.sharding.moves.strays import MAX_INITIAL_ROWS, is_initial_row, row_digest
-from rayraft.machine.wire.requests import RECOVERY_RULES
+from rayraft.machine.wire.requests import TRIMMING_RULES
 
 # Queries.
 READ_PARTS: Final = "__rayraft_read_parts__"
@@ -165,5 +165,5 @@ def _is_nothing(value: Any) -> bool:
 
 
 def _require_current_nodes() -> None:
-    if APPLY_CONTEXT.predates(RECOVERY_RULES):  # an older node refuses the command too
+    if APPLY_CONTEXT.predates(TRIMMING_RULES):  # an old log must replay with the same refusal
         raise BadCall("this command needs a version of rayraft newer than 2.0.0 on every node")

@@ -19,7 +19,7 @@ from typing import Any, Final
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.code.layout import attributes_of
 from rayraft.machine.sharding.isolation.interception import SCALAR_TYPES
-from rayraft.machine.wire.requests import RECOVERY_RULES
+from rayraft.machine.wire.requests import FOREIGN_ROW_LIMIT_RULES
 
 MAX_ITEMS: Final = 5_000  # per row; of the containers beyond that, only the length is compared
 MAX_ARRAY_BYTES: Final = 256 << 10
@@ -76,7 +76,7 @@ class ForeignRows:
         self._images: list[tuple[Row, _Image]] = []
 
     def add(self, row: Row, value: Any) -> None:
-        max_items = math.inf if APPLY_CONTEXT.rules < RECOVERY_RULES else MAX_ITEMS
+        max_items = math.inf if APPLY_CONTEXT.entry_predates(FOREIGN_ROW_LIMIT_RULES) else MAX_ITEMS
         for image in _walk([value], self._seen, max_items):
             self._images.append((row, image))
 

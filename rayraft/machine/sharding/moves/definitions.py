@@ -18,7 +18,7 @@ from rayraft.machine.pickling.fidelity.identity import Owner, existing_owner
 from rayraft.machine.pickling.fidelity.reducer import Reduce
 from rayraft.machine.pickling.recursion import dump_faithfully
 from rayraft.machine.pickling.unpickling import ShippedClasses, loads_call
-from rayraft.machine.wire.requests import RECOVERY_RULES
+from rayraft.machine.wire.requests import SOURCE_DEFINITION_RULES
 
 Definition = tuple[type, str, bool]  # a class, its `class_id` in the source, and whether it was shipped there
 MIXED_CLASSES_ADVICE = "Upgrade the object so that all shards run the same code, then reshard again"
@@ -69,7 +69,8 @@ def loads_for(owner: Any, data: bytes, names: Mapping[ModuleAndName, type]) -> A
 
 def check_definitions(definitions: Iterable[Definition], names: Mapping[ModuleAndName, type]) -> None:
     """Raise BadCall if a class that came with either shard's code differs here. Libraries may differ by machine."""
-    if isinstance(names, ShippedClasses) and names.is_from_other_python and APPLY_CONTEXT.predates(RECOVERY_RULES):
+    is_from_other_python = isinstance(names, ShippedClasses) and names.is_from_other_python
+    if is_from_other_python and APPLY_CONTEXT.predates(SOURCE_DEFINITION_RULES):
         return  # the log has hashes of bytecode, which this version of Python cannot reproduce
     for cls, theirs, is_shipped in definitions:
         is_checked = _is_compared(cls) and (is_shipped or _is_shipped(cls, names))
