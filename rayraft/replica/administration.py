@@ -9,13 +9,12 @@ import msgspec
 
 from rayraft.machine.wire.requests import Status, not_leader_reply, reply
 from rayraft.raft.membership import ChangePending, MembershipChange, decode_configuration
-from rayraft.raft.raft import Raft
 from rayraft.raft.ready import NotLeader, ProposalRefused, TransferInProgress
 from rayraft.raft.repairs import Hold, Repair
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.replica.admission import ReplyCallback
 from rayraft.replica.applying import EntryApplier
-from rayraft.replica.faults.health import StateHealth
+from rayraft.replica.shared import Shared
 
 STALE_BASIS_MESSAGE = "the membership has changed since this request was made"  # clients recognise this text
 
@@ -109,8 +108,9 @@ class AdminRequestHandler:
        arrives after a release, another repair, or a change of leader or membership is therefore refused.
     """
 
-    def __init__(self, raft: Raft, applying: EntryApplier, health: StateHealth) -> None:
-        self._raft, self._health = raft, health
+    def __init__(self, shared: Shared, applying: EntryApplier) -> None:
+        self._raft = shared.raft
+        self._health = shared.health
         self._applier = applying
         self.pending_requests: list[PendingAdminRequest] = []
 

@@ -2,7 +2,6 @@
 
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import lru_cache, partial
 from math import inf
 from typing import NamedTuple
@@ -10,7 +9,6 @@ from typing import NamedTuple
 from rayraft.archive.upload.source import ArchiveStatus, LogPosition, UploadProgress
 from rayraft.errors import ArchiveFenced, ArchiveUnavailable, BadConfiguration
 from rayraft.machine.archive_state import (
-    ArchiveState,
     Attachment,
     BranchPoint,
     Control,
@@ -19,20 +17,15 @@ from rayraft.machine.archive_state import (
     encode_control,
 )
 from rayraft.machine.calls import encode_node_error
-from rayraft.machine.checks.results import ResultChain
-from rayraft.machine.instance import Instance
-from rayraft.machine.sessions import SessionTable
 from rayraft.machine.sharding.routing_table import decode_table
 from rayraft.machine.sharding.shard import Shard
 from rayraft.machine.wire.requests import Status, not_leader_reply, reply
-from rayraft.raft.raft import Raft
 from rayraft.raft.types import Entry, SnapshotMeta
 from rayraft.replica.admission import ReplyCallback
-from rayraft.replica.faults.health import StateHealth
 from rayraft.replica.log_time import LogTime
+from rayraft.replica.shared import Shared
 from rayraft.replica.snapshots.compaction import Compaction
 from rayraft.replica.snapshots.planned_snapshots import PlannedSnapshots
-from rayraft.storage.protocol import LogStore, SnapshotStore
 
 PROGRESS_ENTRIES, PROGRESS_BYTES = 1_000, 16 << 20  # progress is logged after this much, for the followers' compaction
 PROGRESS_OVERHEAD_BYTES = 128  # an upper bound for the numbers in a progress entry and for its batch header
@@ -62,7 +55,6 @@ class _HeldReply(NamedTuple):
         return self.commit <= progress.verified_index and self.snapshot_index <= progress.snapshot_index
 
 
-@dataclass(eq=False, repr=False)
 class Archiving:
     """The `LogSource` of a node. Everything runs on the node thread, and nothing here touches the store.
 
@@ -73,23 +65,24 @@ class Archiving:
     4. A resumed group uploads nothing, and is not fenced, until `start` has confirmed or changed its archive.
     """
 
-    _raft: Raft
-    _archive: ArchiveState
-    _instance: Instance
-    _sessions: SessionTable
-    _results: ResultChain
-    _store: LogStore
-    _snapshots: SnapshotStore
-    _compaction: Compaction
-    _planned_snapshots: PlannedSnapshots
-    _health: StateHealth
-    _log_time: LogTime
-    _clock: Callable[[], float]
-    _wall_clock: Callable[[], float]
-    _cluster_id: str
-    _submit: Callable[[bytes, ReplyCallback], None]
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self, shared: Shared, compaction: Compaction, planned_snapshots: PlannedSnapshots, log_time: LogTime
+    ) -> None:
+        self._raft = shared.raft
+        self._archive = shared.machine.archive
+        self._instance = shared.machine.instance
+        self._sessions = shared.machine.sessions
+        self._results = shared.machine.observer.results
+        self._store = shared.log_store
+        self._snapshots = shared.snapshot_store
+        self._compaction = compaction
+        self._planned_snapshots = planned_snapshots
+        self._health = shared.health
+        self._log_time = log_time
+        self._clock = shared.clock
+        self._wall_clock = shared.wall_clock
+        self._cluster_id = shared.cluster_id
+        self._submit = shared.submit
         self.attachment: Attachment | None = None  # as of the last `on_attachment_changed`
         self.wake_writer: Callable[[], None] = lambda: None
         self.launch = ""  # the `Attachment.launch` that this node waits for, if any

@@ -1,26 +1,19 @@
 """Proposes the calls scheduled with `rayraft.after` and `rayraft.on_process_exit` when they fall due."""
 
-from dataclasses import dataclass
-
-from rayraft.machine.api.services import Services
 from rayraft.machine.api.timers import Timers
 from rayraft.machine.disk.rows import RowFault
-from rayraft.machine.sessions import SessionTable
-from rayraft.machine.timer_calls import TimerCalls
 from rayraft.machine.wire.requests import encode_timer_request, encode_trimmed_batch
-from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
 from rayraft.replica.client_liveness import Liveness
-from rayraft.replica.clock import TurnClock
 from rayraft.replica.faults.replay_check import ReplayCheck
 from rayraft.replica.log_time import LogTime
+from rayraft.replica.shared import Shared
 
 # While timers are pending or the leader's queries read it, a restart of all nodes sets log time back by at most
 # this much.
 LOG_TIME_CHECKPOINT_SECONDS = 10.0
 
 
-@dataclass(eq=False, repr=False)
 class ScheduledCallProposer:
     """Proposes log entries on the leader for timers and process-exit callbacks when they are due.
 
@@ -30,16 +23,15 @@ class ScheduledCallProposer:
     3. The command that schedules a call for a process's exit may arrive after the exit was reported.
     """
 
-    _raft: Raft
-    _services: Services
-    _sessions: SessionTable
-    _timer_calls: TimerCalls
-    _clock: TurnClock
-    _log_time: LogTime
-    _liveness: Liveness
-    _replay_check: ReplayCheck
-
-    def __post_init__(self) -> None:
+    def __init__(self, shared: Shared, log_time: LogTime, liveness: Liveness, replay_check: ReplayCheck) -> None:
+        self._raft = shared.raft
+        self._services = shared.machine.services
+        self._sessions = shared.machine.sessions
+        self._timer_calls = shared.machine.timer_calls
+        self._clock = shared.turn_clock
+        self._log_time = log_time
+        self._liveness = liveness
+        self._replay_check = replay_check
         self.timers = self._services.timers
         self._last_proposed_index = 0  # index of the last entry proposed here
         # `Timers.process_generation` and `Liveness.death_count` at the last check that found nothing due.

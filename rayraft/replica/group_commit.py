@@ -52,11 +52,13 @@ class Collector:
     4. If collecting gains too few callers, it backs off exponentially and waits only for the batch in flight.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, sibling: Collector | None = None) -> None:
         self.is_enabled = False
         self.time_scale = 1  # multiplies the time limits; see `RAY_CALL_TIME_SCALE`
         self.callers: set[Hashable] = set()  # those with a queued request
-        self.sibling: Collector | None = None  # for the other kind, with which a caller may return instead
+        self.sibling = sibling  # for the other kind, with which a caller may return instead
+        if sibling is not None:
+            sibling.sibling = self
         self.size = 0  # the bytes queued
         self.due_at = FOREVER  # when to call `holds` again, if nothing arrives
         self.awaits_crowd = False  # whether more than `CROWD` callers are still expected

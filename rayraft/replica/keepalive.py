@@ -4,9 +4,9 @@ from collections.abc import Callable
 from typing import Any
 
 from rayraft.machine.user_code import UserCall
-from rayraft.raft.raft import Raft
 from rayraft.raft.types import NO_NODE, AnyMessage, Heartbeat, HeartbeatResponse
 from rayraft.replica.queries.standby_thread import Standby
+from rayraft.replica.shared import Shared
 
 MAX_ELECTION_TIMEOUTS = 30  # work that takes longer counts as hung
 
@@ -24,14 +24,15 @@ class Keepalive:
     3. A turn that calls `run` counts neither as silence of the other nodes nor as a sign of a slow leader.
     """
 
-    def __init__(
-        self, raft: Raft, clock: Callable[[], float], send: Callable[[list[AnyMessage]], None], *, has_thread: bool
-    ) -> None:
-        self._raft, self._clock, self._send = raft, clock, send
-        self._standby = Standby(raft.config.heartbeat_interval) if has_thread else None
+    def __init__(self, shared: Shared) -> None:
+        self._raft = shared.raft
+        self._clock = shared.clock
+        self._send = shared.send
+        self._standby = Standby(shared.raft.config.heartbeat_interval) if shared.may_fork else None
         self.has_run = False  # in this turn
         self.is_watching_result = False
         self._next_response_at = 0.0
+        shared.machine.commands.on_result = self.watch_result
 
     def run[Value](self, work: Callable[..., Value], *args: Any) -> Value:
         self.has_run = True

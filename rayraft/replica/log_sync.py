@@ -1,11 +1,8 @@
 """Syncs the log in the background when an inline sync would hold up heartbeats and reads."""
 
-from collections.abc import Callable
-
-from rayraft.raft.raft import Raft
 from rayraft.raft.ready import Ready
-from rayraft.raft.types import AnyMessage, total_entry_size
-from rayraft.replica.histograms import LatencyHistogram
+from rayraft.raft.types import total_entry_size
+from rayraft.replica.shared import Shared
 from rayraft.replica.tracing import Tracing
 from rayraft.storage.protocol import BackgroundSyncStore
 
@@ -54,18 +51,14 @@ class BackgroundSync:
     silent: it loses leadership, and no longer counts as responsive.
     """
 
-    def __init__(
-        self,
-        raft: Raft,
-        store: BackgroundSyncStore,
-        clock: Callable[[], float],
-        tracing: Tracing,
-        policy: SyncPolicy,
-        durations: LatencyHistogram,
-        send: Callable[[list[AnyMessage]], None],
-    ) -> None:
-        self._raft, self._store, self._clock, self._tracing = raft, store, clock, tracing
-        self._policy, self._durations, self._send = policy, durations, send
+    def __init__(self, shared: Shared, store: BackgroundSyncStore, tracing: Tracing, policy: SyncPolicy) -> None:
+        self._raft = shared.raft
+        self._store = store
+        self._clock = shared.clock
+        self._tracing = tracing
+        self._policy = policy
+        self._durations = shared.latencies.sync
+        self._send = shared.send
         self._written_bytes = 0
         self._due_at = 0.0
 

@@ -1,18 +1,12 @@
 """Going back to an earlier state of this node, by loading its snapshot and replaying its log."""
 
-from dataclasses import dataclass
-
-from rayraft.machine.checks.results import ResultChain
-from rayraft.raft.raft import Raft
 from rayraft.raft.types import NO_NODE
 from rayraft.replica.applying import EntryApplier
-from rayraft.replica.disk_state import DiskState
 from rayraft.replica.keepalive import Keepalive
+from rayraft.replica.shared import Shared
 from rayraft.replica.snapshots.compaction import Compaction
-from rayraft.storage.protocol import LogStore
 
 
-@dataclass(eq=False, repr=False)
 class StateRebuilder:
     """Discards whatever has happened to the state outside the log. The node serves nothing meanwhile.
 
@@ -20,13 +14,14 @@ class StateRebuilder:
     agreement on results either finds a node that has the acknowledged state, or refuses the replay.
     """
 
-    _raft: Raft
-    _chain: ResultChain
-    _store: LogStore
-    _applier: EntryApplier
-    _compaction: Compaction
-    _keepalive: Keepalive
-    _disk: DiskState | None
+    def __init__(self, shared: Shared, applier: EntryApplier, compaction: Compaction, keepalive: Keepalive) -> None:
+        self._raft = shared.raft
+        self._chain = shared.machine.observer.results
+        self._store = shared.log_store
+        self._applier = applier
+        self._compaction = compaction
+        self._keepalive = keepalive
+        self._disk = shared.disk
 
     def rebuild(self, last_index: int, *, needs_snapshot: bool = True) -> None:
         """Replace the state with that after the entry at ``last_index``, which is the last one that was applied."""

@@ -5,12 +5,12 @@ from contextlib import suppress
 
 import msgspec
 
-from rayraft.machine.sharding.isolation.refusals import Refusal, Refusals, StrayCommand
+from rayraft.machine.sharding.isolation.refusals import Refusal, StrayCommand
 from rayraft.replica.keepalive import Keepalive
 from rayraft.replica.memory.dry_run import dry_run
 from rayraft.replica.memory.forked import ChildFailed
 from rayraft.replica.rebuilding import StateRebuilder
-from rayraft.storage.protocol import LogStore
+from rayraft.replica.shared import Shared
 
 # A method's dry runs end once those that found nothing have taken this many times as long as its rebuild.
 DRY_RUN_BUDGET_FACTOR = 10
@@ -24,22 +24,13 @@ class StrayReverter:
     never starts in the node. Dry runs only save time: each call has the same outcome with or without one.
     """
 
-    def __init__(
-        self,
-        refusals: Refusals,
-        store: LogStore,
-        rebuilder: StateRebuilder,
-        keepalive: Keepalive,
-        clock: Callable[[], float],
-        *,
-        forks: bool,
-    ) -> None:
-        self._refusals = refusals
-        self._store = store
+    def __init__(self, shared: Shared, rebuilder: StateRebuilder, keepalive: Keepalive) -> None:
+        self._refusals = shared.machine.services.refusals
+        self._store = shared.log_store
         self._rebuilder = rebuilder
         self._keepalive = keepalive
-        self._clock = clock
-        self._forks = forks
+        self._clock = shared.clock
+        self._forks = shared.may_fork
         self._budget_seconds = 0.0
         self._wasted_seconds: dict[str, float] = {}  # by suspect, on dry runs since its last refusal
 

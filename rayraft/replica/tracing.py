@@ -5,11 +5,11 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from rayraft.machine.wire.spans import FollowerSteps, LeaderSteps, average_spans, prepend_spans
-from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
 from rayraft.raft.ready import Ready
-from rayraft.raft.types import AnyMessage, AppendEntries, Entry, HardState, NodeId, StepsReport, StepsRequest
+from rayraft.raft.types import AppendEntries, Entry, HardState, NodeId, StepsReport, StepsRequest
 from rayraft.replica.admission import ReplyCallback
+from rayraft.replica.shared import Shared
 from rayraft.storage.protocol import LogStore
 
 MAX_SAMPLES, RECENT_SECONDS = 100, 10.0
@@ -47,10 +47,11 @@ class Tracing:
     2. A request is traced until it gets any reply.
     """
 
-    def __init__(
-        self, raft: Raft, store: LogStore, clock: Callable[[], float], send: Callable[[list[AnyMessage]], None]
-    ) -> None:
-        self._raft, self._store, self._clock, self._send = raft, store, clock, send
+    def __init__(self, shared: Shared) -> None:
+        self._raft = shared.raft
+        self._store = shared.log_store
+        self._clock = shared.clock
+        self._send = shared.send
         self.sample_interval = self.next_sample_at = FOREVER  # the sampling interval, and the time of the next sample
         self._samples: deque[tuple[float, LeaderSteps]] = deque(maxlen=MAX_SAMPLES)  # with the time of each sample
         self._unsent_requests: list[TracedRequest] = []  # requests whose entries have not been sent yet

@@ -115,12 +115,13 @@ class LocalNode:
 
     def _start_replica(self) -> bytes:
         """Start a replica from storage. Return the digest of its snapshot without the images, if any."""
+        self._machine = self._blueprint.build()
         self._replica = replica = Replica(
             _REPLICA_CONFIG,
             self._log,
             self._snapshots,
             InlineSnapshotter(self._snapshots),
-            self._blueprint.build(),
+            self._machine,
             self,
             rng=random.Random(SANDBOX_NODE_ID),
             now=self._now()
@@ -129,7 +130,7 @@ class LocalNode:
             clock=lambda: self._last_reading,  # a turn takes no time, so a frozen wall clock is logged as it is
             cluster_id=self._cluster_id,
         )
-        replica.log_time.start()
+        replica.timing.log_time.start()
         digest = replica.machine.digests.for_this_process()[1] if replica.recorded_snapshot.index else b""
         self._run_loop_iteration()
         replica.raft.campaign()
@@ -169,7 +170,7 @@ class LocalNode:
         self._replica.turn(self._now())
 
     def _log_time(self) -> int:
-        return self._replica.log_time.read(self._now())
+        return self._replica.timing.log_time.read(self._now())
 
     # --- test controls, called within `replica_execution_context` -----------------------------------------------------
 
@@ -181,7 +182,7 @@ class LocalNode:
     @property
     def instance(self) -> Any:
         """The replicated object itself."""
-        return self._replica.machine.machine._object
+        return self._machine.machine._object
 
     def workflows(self) -> Workflows | None:
         """Return a coordinator's runs, or None if it has none or this is another kind of object."""
@@ -195,7 +196,7 @@ class LocalNode:
         replica = self._replica
         self._run_loop_iteration()
         replica.raft.propose(
-            [encode_batch(CommandBatch(self._log_time(), [], replica.log_time.bootstrap_time, opened=True))]
+            [encode_batch(CommandBatch(self._log_time(), [], replica.timing.log_time.bootstrap_time, opened=True))]
         )
         self._run_loop_iteration()
         self._inbox.put(_noop)  # the thread's deadline has moved
@@ -221,11 +222,11 @@ class LocalNode:
         old = self._replica
         self.advance_log_time()
         self._archive_entries()
-        old.compaction.request_snapshot()
-        while old.compaction.is_saving_snapshot:  # skip the event loop, where a timer could change the state
-            old.compaction.compact_if_due()
-        if old.compaction.last_snapshot_error:
-            raise BadConfiguration(old.compaction.last_snapshot_error)
+        old.snapshots.compaction.request_snapshot()
+        while old.snapshots.compaction.is_saving_snapshot:  # skip the event loop, where a timer could change the state
+            old.snapshots.compaction.compact_if_due()
+        if old.snapshots.compaction.last_snapshot_error:
+            raise BadConfiguration(old.snapshots.compaction.last_snapshot_error)
         _, before = old.machine.digests.for_this_process()  # loading may change an image
         old.reject_all(reply(Status.BUSY))
         try:

@@ -111,7 +111,7 @@ def test_metrics_report_archive_lag_backlog_errors_and_fencing(
     metrics = reporter(leader, tmp_path)
     metrics.report()
     assert not [name for name, _ in heard.values if "archive" in name]
-    monkeypatch.setattr(leader.archiving, "status", lambda: replace(archive, requests=4))
+    monkeypatch.setattr(leader.writes.archiving, "status", lambda: replace(archive, requests=4))
     metrics.report()
     assert [heard.key_set(name) for name in (*ARCHIVE_GAUGES, "rayraft_archive_requests")] == [*values, 4]
 

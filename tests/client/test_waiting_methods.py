@@ -93,7 +93,7 @@ def until_waiting(handle, count):
     def has_count():
         client_of(handle).waiting_room.check_invariants()
         with replica_execution_context():
-            (waiters := replica_of(handle).waiters).check()
+            (waiters := replica_of(handle).reads.waiters).check()
             return sum(len(client.places) for client in waiters.clients.values()) == count
 
     until(has_count)
@@ -151,7 +151,7 @@ def test_waiting_writes_nothing_to_the_log(buffer):
 def test_a_thousand_distinct_queries_share_one_poll(buffer):
     positions = [buffer.position.remote(item) for item in range(1000)]
     until_waiting(buffer, 1000)
-    assert len(replica_of(buffer).waiters.clients) == 1
+    assert len(replica_of(buffer).reads.waiters.clients) == 1
     buffer.put(*range(1000))
     assert rayraft.get(positions) == [*range(1000)]
 

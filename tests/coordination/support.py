@@ -192,8 +192,8 @@ class Solo:
         due = replica.machine.services.timers.next_due_time
         return (
             due is not None
-            and replica.proposer.may_propose
-            and 0 < due - replica.log_time.read(self.now()) <= ROUNDING_MS
+            and replica.writes.proposer.may_propose
+            and 0 < due - replica.timing.log_time.read(self.now()) <= ROUNDING_MS
         )
 
     # --- the interface of groups --------------------------------------------------------------------------------------

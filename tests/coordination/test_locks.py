@@ -372,7 +372,7 @@ def test_process_without_keepalives_loses_its_lock_after_the_timeout(
     def is_free_after(seconds: float) -> bool:
         group.pass_time(seconds)
         group.do(lambda: None)
-        group.do(lambda: group.replica.liveness.declare_dead([name]))
+        group.do(lambda: group.replica.timing.liveness.declare_dead([name]))
         return rayraft.Lock(bob, "nightly").acquire(blocking=False) is not None
 
     assert not any(is_free_after(8) for _ in range(11))  # a leader that stood still for longer would not count that

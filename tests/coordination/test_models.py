@@ -283,7 +283,7 @@ class Programs(RuleBasedStateMachine):
             assert not holding.lost.is_set()
         self.group.do(lambda: self.group.replica.processes_ended([self.names[place]]))
         self.group.do(lambda: self.group.replica.turn(self.group.now()))
-        self.group.do(self.group.replica.liveness.dead_processes.clear)
+        self.group.do(self.group.replica.timing.liveness.dead_processes.clear)
         self.model += [(value, tries) for at, _, value, tries in self.taken if at == place and self.fail("job", value)]
         self.model.sort(key=lambda job: self.turns.index(job[0]))
         self.taken = [one for one in self.taken if one[0] != place]

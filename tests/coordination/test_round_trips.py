@@ -19,7 +19,7 @@ WORKERS = 4
 
 
 def spare_polls(group: Solo) -> int:
-    count: int = group.do(lambda: sum(each.is_spare for each in group.replica._watch_handler.waiting_polls))
+    count: int = group.do(lambda: sum(each.is_spare for each in group.replica.reads.watch_handler.waiting_polls))
     return count
 
 
@@ -57,7 +57,7 @@ def test_waiting_workers_in_one_process_receive_jobs_without_an_extra_round_trip
         for request in in_transit:  # the regular poll repeats the grants
             poll(*request)
         assert [(job.value, job.done()) for job in taken] == [(number, True) for number in range(WORKERS)]
-        group.do(group.replica._watch_handler.check)
+        group.do(group.replica.reads.watch_handler.check)
 
 
 def test_slow_network_round_trip_does_not_expire_a_prefetched_job(monkeypatch: pytest.MonkeyPatch) -> None:

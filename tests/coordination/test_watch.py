@@ -23,7 +23,7 @@ def store(request: pytest.FixtureRequest) -> Iterator[Solo]:
     with solo(request.param, "kv") as found:
         yield found
         found.do(lambda: found.replica.machine.services.check())
-        found.do(lambda: found.replica._watch_handler.check())
+        found.do(lambda: found.replica.reads.watch_handler.check())
 
 
 def seen(watch: rayraft.Watch, count: int) -> list[tuple[str, str, object]]:
@@ -182,7 +182,7 @@ def test_an_interrupted_watch_misses_nothing(store: Solo) -> None:
     watch = rayraft.watch(kv)
     with pytest.raises(TimeoutError):
         watch.next(timeout=0.01)
-    interrupted(watch.next, lambda: store.do(lambda: store.replica._watch_handler.poll_count))
+    interrupted(watch.next, lambda: store.do(lambda: store.replica.reads.watch_handler.poll_count))
     kv.put("a", 1)
     assert seen(watch, 1) == [("put", "a", 1)]
 

@@ -53,7 +53,7 @@ def keyed_open(subject: str) -> list[object]:
 def make() -> Sample:
     group = Group(Desk, voters=(1,))
     leader = group.elect()
-    leader.log_time.start()
+    leader.timing.log_time.start()
     caller, machine = Caller(group, leader), leader.machine
     for call in keyed_open("a"), ["take"], keyed_open("b"), keyed_open("a"), keyed_open("c"), ["take"]:
         answers = caller.submit(leader, *call)

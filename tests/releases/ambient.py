@@ -54,7 +54,7 @@ class Stamps:
 def make() -> Sample:
     group = Group(Stamps, voters=(1,))
     leader = group.elect()
-    leader.log_time.start()
+    leader.timing.log_time.start()
     caller = Caller(group, leader)
     for method in "stamp", "stamp", "seed", "stamp":
         group.until(caller.submit(leader, method).__len__)

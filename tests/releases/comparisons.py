@@ -16,7 +16,7 @@ FILE = "comparisons.msgpack.xz"
 def make() -> list[Entry]:
     group = Group(rayraft.KeyValue, voters=(1,), digest_entries=1000)
     leader = group.elect()
-    leader.log_time.start()
+    leader.timing.log_time.start()
     values = [1, 0.5, float("nan"), "text", b"bytes", None, {"field": [1, 2]}]
     Caller(group, leader).run(leader, "put_many", {f"key{number}": each for number, each in enumerate(values * 50)})
     compare(group)

@@ -50,7 +50,7 @@ def log_of_a_move(rules: int = RESHARD_RULES - 1) -> list[Entry]:
 def _log_of_a_move() -> list[Entry]:
     group = Group(Numbering, voters=(1,))
     leader = group.elect()
-    leader.log_time.start()
+    leader.timing.log_time.start()
     caller = Caller(group, leader)
     caller.run(leader, ASSIGN_SHARD, 0, 1)
     caller.run(leader, "add", "before")

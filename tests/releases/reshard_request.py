@@ -26,7 +26,7 @@ class Sample(msgspec.Struct):
 def make() -> Sample:
     group = Group(Diary, voters=(1,))
     leader = group.elect()
-    leader.log_time.start()
+    leader.timing.log_time.start()
     caller = Caller(group, leader)
     for method, arguments in (
         (ASSIGN_SHARD, (0, 2)),

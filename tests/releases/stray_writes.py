@@ -22,7 +22,7 @@ def make_sample() -> dict[str, Any]:
 
     group = Group(Purse, voters=(1,))
     node = group[1]
-    node.log_time.start()
+    node.timing.log_time.start()
     caller = Caller(group, group.elect())
     caller.run(node, ASSIGN_SHARD, 0, 2)
     batches = [

@@ -169,7 +169,7 @@ class StoredGroup(Group):
         """Have every node take a snapshot and cut its log there."""
         goal = self.catch_up().raft.log.applied
         for replica in self.replicas.values():
-            replica.compaction.request_snapshot()
+            replica.snapshots.compaction.request_snapshot()
         storing = self.logs.keys() - set(self.elect().raft.configuration.witnesses)
         self.until(lambda: all(self.logs[node].snapshot().index >= goal for node in storing))
 

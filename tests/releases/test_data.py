@@ -169,7 +169,7 @@ def check_digests(group: StoredGroup, found: dict[str, Any]) -> None:
         "the hash of an equal state is another one: logs hold the hashes that nodes have compared, and one that opens "
         "an older log would take itself for wrong"
     )
-    assert not any(replica.halted or replica.divergence_check.divergence for replica in group.replicas.values())
+    assert not any(replica.halted or replica.checks.divergence_check.divergence for replica in group.replicas.values())
 
 
 def check_repeated_requests(group: StoredGroup, found: dict[str, Any]) -> None:

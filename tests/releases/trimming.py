@@ -31,7 +31,7 @@ class Shop:
 def make(*, is_new: bool) -> Sample:
     group = Group(Shop, voters=(1,))
     leader = group.elect()
-    leader.log_time.start()
+    leader.timing.log_time.start()
     caller = Caller(group, leader)
     caller.run(leader, ASSIGN_SHARD, 1, 2)
     if is_new:

@@ -38,7 +38,7 @@ class RecordingGroup(Group):
 def make() -> list[Entry]:
     group = RecordingGroup(DelayQueue, voters=(1,))
     leader = group.elect()
-    leader.log_time.start()
+    leader.timing.log_time.start()
     caller = Caller(group, leader)
     for call in ["put", "a", 1], ["put", "b", 1], ["take"], ["take"]:
         group.until(caller.submit(leader, *call).__len__)

@@ -119,7 +119,7 @@ class Group:
             snapshotter=self.snapshotters[node],
             **more,
         )
-        self.replicas[node].snapshot_sender._chunk_bytes = self.chunk_bytes
+        self.replicas[node].snapshots.sender._chunk_bytes = self.chunk_bytes
 
     def make_machine(self, node: NodeId) -> ReplicatedMachine:
         return ReplicatedMachine(ObjectMachine(self.machine))
@@ -273,7 +273,7 @@ def compare(group: Group) -> None:
     """Let the leader start a comparison now, and wait for its result."""
     leader = group.elect()
     index = leader.raft.propose_digest()
-    group.until(lambda: any(r.divergence_check.last_decided_index >= index for r in group.replicas.values()))
+    group.until(lambda: any(r.checks.divergence_check.last_decided_index >= index for r in group.replicas.values()))
 
 
 def healthy(group: Group) -> bool:

@@ -301,7 +301,7 @@ def hold_saves(group: Group, monkeypatch: pytest.MonkeyPatch, *, urgent_too: boo
     urgencies: list[bool] = []
 
     def record_and_begin(*args: Any) -> None:
-        urgencies.append(leader.planned_snapshots.is_awaited)
+        urgencies.append(leader.snapshots.planned.is_awaited)
         begin(*args)
 
     monkeypatch.setattr(snapshotter, "begin", record_and_begin)
@@ -315,11 +315,11 @@ def test_snapshot_that_replies_wait_for_is_urgent_and_replaces_a_background_one(
     group = Agreeing()
     urgencies = hold_saves(group, monkeypatch)
     group.call("add")
-    group.elect().compaction.request_snapshot()
+    group.elect().snapshots.compaction.request_snapshot()
     group.until(lambda: urgencies)
     taken = group.call("take")
     assert urgencies == [False, True]
-    assert not group.elect().planned_snapshots.is_awaited
+    assert not group.elect().snapshots.planned.is_awaited
     group.restart_all()
     assert taken not in group.state()[2]
 
@@ -332,14 +332,18 @@ def test_later_calls_do_not_replace_a_snapshot_that_replies_wait_for(monkeypatch
         group.rest(0.1)
     assert len(object_of(group.elect()).todo) == 97
     assert urgencies == [True]
-    assert not any(follower.planned_snapshots.is_awaited for follower in group.followers())
+    assert not any(follower.snapshots.planned.is_awaited for follower in group.followers())
 
 
 def test_leader_does_not_hand_over_before_a_snapshot_that_replies_wait_for(monkeypatch: pytest.MonkeyPatch) -> None:
     group = Agreeing(snapshot_entries=1)
     leader = group.elect()
-    monkeypatch.setattr(leader.compaction, "request_snapshot", lambda: None)  # due instead, as after a failed fork
-    monkeypatch.setattr(group.snapshotters[leader.raft.id], "would_pause_long", lambda: bool(leader.agreement.held))
+    monkeypatch.setattr(
+        leader.snapshots.compaction, "request_snapshot", lambda: None
+    )  # due instead, as after a failed fork
+    monkeypatch.setattr(
+        group.snapshotters[leader.raft.id], "would_pause_long", lambda: bool(leader.checks.agreement.held)
+    )
     assert group.call("take") not in object_of(leader).todo
     assert leader.raft.is_leader
 

@@ -3,6 +3,7 @@
 import io
 import os
 import threading
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -33,7 +34,7 @@ def started(**settings: Any) -> tuple[Group, Replica, Caller]:
     group = Group(**settings)
     leader = group.elect()
     for replica in group.replicas.values():
-        replica.log_time.start()
+        replica.timing.log_time.start()
     group.rest()
     return group, leader, Caller(group, leader)
 
@@ -93,7 +94,7 @@ def test_new_leader_abandons_the_fragments_and_splits_the_retry_while_a_member_i
 
 def test_reelected_leader_does_not_wait_for_its_truncated_fragments() -> None:
     group, leader, caller = started()
-    leader.fragmenter.max_whole_bytes = leader.fragmenter.fragment_bytes = 100
+    leader.writes.fragmenter.max_whole_bytes = leader.writes.fragmenter.fragment_bytes = 100
     caller.run(leader, "put", "k", LARGE)
     group.cut = {leader.raft.id}
     for other in range(20):  # the next leader's log stays shorter than this
@@ -145,7 +146,7 @@ class Unloadable:
 
 def test_large_pickle_is_validated_frozen_and_independent_of_the_reused_buffer() -> None:
     group, leader, caller = started(voters=(1,))
-    leader.fragmenter.fragment_bytes = 1 << 19
+    leader.writes.fragmenter.fragment_bytes = 1 << 19
     argument = bytearray(5 << 20)
     with pytest.raises(BadCall, match="no number"):
         caller.run(leader, "put", "k", [argument, Unloadable()])
@@ -158,7 +159,7 @@ def test_large_pickle_is_validated_frozen_and_independent_of_the_reused_buffer()
 
 def test_query_with_a_large_argument_is_served() -> None:
     group, leader, caller = started(voters=(1,))
-    leader.query_runner._slow_methods.add("scan")
+    leader.reads.query_runner._slow_methods.add("scan")
     caller.run(leader, "put", "k", 1)
     answers = ask(leader, "get", "k", bytearray(5 << 20))
     group.until(lambda: answers)
@@ -206,7 +207,7 @@ def test_busy_node_keeps_in_contact_without_extending_the_lease(kind: type) -> N
         group.send(messages)
         sent.set()
 
-    assert Keepalive(busy.raft, lambda: group.now, send, has_thread=True).run(sent.wait, 60)
+    assert Keepalive(replace(busy.shared, send=send, may_fork=True)).run(sent.wait, 60)
     assert {*map(type, group.wire)} == {kind}
     group.settle()
     assert leading.lease_start() == lease
@@ -219,7 +220,7 @@ def test_commands_that_outlast_the_election_timeout_keep_the_leader(monkeypatch:
     def slow_add(self: Reassembly, term: int, fragment: Fragment) -> memoryview | None:
         for _ in range(30 if fragment.is_last and self is busy else 0):
             group.now += 0.1
-            for message in leader._keepalive._messages():
+            for message in leader.applying.keepalive._messages():
                 group[message.dst].receive(message)
                 group[message.dst].turn(group.now)
         return add(self, term, fragment)
@@ -258,7 +259,7 @@ def test_large_fragments_are_limited_by_their_bytes_in_flight(monkeypatch: pytes
 
 def test_slow_network_gets_small_fragments_and_splits_smaller_requests() -> None:
     group, leader, caller = started()
-    leader.fragmenter.max_whole_bytes, leader.fragmenter.fragment_bytes = 2 << 20, 2 << 20
+    leader.writes.fragmenter.max_whole_bytes, leader.writes.fragmenter.fragment_bytes = 2 << 20, 2 << 20
     sizes: list[int] = []
 
     def transmit(message: AnyMessage) -> bool:
@@ -313,10 +314,10 @@ class Source:
 
 def test_heartbeats_continue_while_the_result_of_a_command_is_pickled() -> None:
     _, leader, caller = started(machine=Source, voters=(1,))
-    leader._keepalive._standby = Standby(0.001)
-    leader._keepalive._send = lambda _: SlowToPickle.heartbeat_sent.set()
+    leader.applying.keepalive._standby = Standby(0.001)
+    leader.applying.keepalive._send = lambda _: SlowToPickle.heartbeat_sent.set()
     assert caller.run(leader, "slow") is True
-    assert not leader._keepalive.is_watching_result
+    assert not leader.applying.keepalive.is_watching_result
 
 
 @pytest.mark.parametrize("value", [bytes(101), [bytes(60)] * 2, {"a": "x" * 101}, [0] * 11], ids=lambda v: len(v))

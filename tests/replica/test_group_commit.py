@@ -170,7 +170,7 @@ def test_deposed_leader_rejects_held_requests_once(load: Load, send: Send) -> No
     load.leader.raft.become_follower(load.leader.raft.term + 1, 0)
     load.group.step(0)
     assert {*map(status_of, replies)} == {Status.NOT_LEADER}
-    assert load.leader.command_collector.due_at == load.leader.read_collector.due_at == FOREVER
+    assert load.leader.writes.collector.due_at == load.leader.reads.collector.due_at == FOREVER
 
 
 def test_slow_network_keeps_its_pipeline(load: Load) -> None:

@@ -10,7 +10,7 @@ INCREMENT = KEYED_CALL_METHOD, USER_KEYS, "key", b"", encode_call("increment", (
 def current_group() -> Group:
     group = Group()
     for replica in group.replicas.values():
-        replica.log_time.start()
+        replica.timing.log_time.start()
     return group
 
 

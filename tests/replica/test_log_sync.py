@@ -63,7 +63,7 @@ class SyncingGroup(Group):
 
     def put(self, *slow: Replica, value: object = "new") -> list[bytes]:
         for replica in slow * BACKGROUND_SCORE:
-            replica.sync_policy.record(SLOW)
+            replica.writes.sync_policy.record(SLOW)
         answers = self.caller.submit(self.leader, "put", "k", value)
         self.step()
         return answers
@@ -172,7 +172,7 @@ def test_long_turn_during_a_sync_is_not_blamed_on_the_disk() -> None:
     group.now += 0.5
     group.leader.turn(group.now - 0.5)
     group.end_syncs()
-    assert len(group.leader._watchdog.slow_turns) == 1
+    assert len(group.leader.writes.watchdog.slow_turns) == 1
 
 
 def test_disk_position_excludes_entries_that_are_being_synced() -> None:

@@ -36,7 +36,7 @@ def guests(replica: Replica) -> set[str]:
 
 def log_time(leader: Replica) -> float:
     """Return the log's time in seconds, as a command would have it now."""
-    return leader.log_time.read(leader.clock()) / 1000
+    return leader.timing.log_time.read(leader.clock()) / 1000
 
 
 def test_replicated_clock_starts_at_wall_time_and_advances_with_the_leaders_clock() -> None:

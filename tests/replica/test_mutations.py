@@ -115,13 +115,13 @@ def test_planted_leader_serving_before_its_noop_commits_is_caught(monkeypatch: p
 
 def test_planted_shutdown_that_leaves_in_flight_reads_pending_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse_all(self: Replica, data: bytes) -> None:
-        self.admission.reject_all(data)
-        for _, answer in self.proposer.queued_requests:
+        self.applying.admission.reject_all(data)
+        for _, answer in self.writes.proposer.queued_requests:
             answer(data)
-        arrived, self._read_handler.new_reads = self._read_handler.new_reads, []
+        arrived, self.reads.read_handler.new_reads = self.reads.read_handler.new_reads, []
         for pending in arrived:
-            self._read_handler._reply(pending, data)
-        self.proposer.queued_requests = []
+            self.reads.read_handler._reply(pending, data)
+        self.writes.proposer.queued_requests = []
 
     monkeypatch.setattr(Replica, "reject_all", refuse_all)
     caught_by(test_replica.test_stopping_a_node_fails_every_pending_request_exactly_once)

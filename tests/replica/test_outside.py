@@ -218,7 +218,7 @@ def test_call_that_a_crash_left_unanswered_runs_again_and_is_saved(
     is_deleted: bool, voters: tuple[NodeId, ...], upload: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     group = Agreeing(Importer, voters=voters)
-    monkeypatch.setattr(group.elect().compaction, "request_snapshot", lambda: None)
+    monkeypatch.setattr(group.elect().snapshots.compaction, "request_snapshot", lambda: None)
     answers = group.caller.submit(group.elect(), "load", str(upload))
     group.rest(1.0)
     assert not answers
@@ -266,7 +266,7 @@ def test_group_keeps_its_time_zone(zone: str, source: str, set_zone: Callable[[s
     group.call("add", 0)
     backup = save_to_bytes(group.elect().machine.backup_view())
     if source == "snapshot":
-        group.elect().compaction.request_snapshot()
+        group.elect().snapshots.compaction.request_snapshot()
         group.until(lambda: group.snapshot_count)
     set_zone("America/New_York")
     if source == "backup":

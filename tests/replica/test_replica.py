@@ -38,7 +38,7 @@ def test_a_new_witness_serves_no_read_before_it_learns_its_role(reads: Consisten
     group = Group(snapshot_trailing=0)
     leader = group.elect()
     Caller(group, leader).run(leader, "put", "key", "value")
-    leader.compaction.request_snapshot()
+    leader.snapshots.compaction.request_snapshot()
     group.until(lambda: leader.raft.log.first_index() > leader.raft.log.commit)
     group.logs[4], group.snapshots[4], group.time_of_day[4] = MemoryLogStore(Configuration()), MemorySnapshotStore(), 0
     group.start(4)
@@ -537,7 +537,7 @@ def test_close_stops_the_snapshotter_before_closing_the_log_store(monkeypatch: p
     group = Group()
     leader = group.elect()
     closed: list[str] = []
-    for name, part in (("snapshotter", leader.compaction._snapshotter), ("store", leader._store)):
+    for name, part in (("snapshotter", leader.snapshots.compaction._snapshotter), ("store", leader._store)):
         monkeypatch.setattr(part, "close", lambda name=name: closed.append(name))
     leader.close()
     assert closed == ["snapshotter", "store"]

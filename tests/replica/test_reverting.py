@@ -75,7 +75,7 @@ class Shard:
 
     def start_clocks(self) -> None:
         for replica in self.group.replicas.values():
-            replica.log_time.start()
+            replica.timing.log_time.start()
 
     def run(self, method: str, *args: Any) -> Any:
         return self.caller.run(self.group.elect(), method, *args)
@@ -96,7 +96,7 @@ class Shard:
         self.group.rest()
         applied = self.group.elect().raft.log.applied
         for replica in self.group.replicas.values():
-            replica.compaction.request_snapshot()
+            replica.snapshots.compaction.request_snapshot()
         self.group.until(lambda: all(log.snapshot().index >= applied for log in self.group.logs.values()))
 
     def assert_state(self, balance: int, transfers: int) -> None:
@@ -181,12 +181,12 @@ def test_leader_whose_state_no_snapshot_has_yet_stores_the_rebuilt_one() -> None
     group, caller = shard.group, shard.caller
     leader = group.elect()
     leader.machine.observer.mark_nondeterministic("deposit", is_certain=True)
-    leader.compaction.compact_if_due = lambda: None  # type: ignore[method-assign]
+    leader.snapshots.compaction.compact_if_due = lambda: None  # type: ignore[method-assign]
     caller.submit(leader, "deposit", ANN, 1)
     deposit = caller.number
     group.until(lambda: leader.machine.observer.results.salted_at)
-    del leader.compaction.compact_if_due
-    leader.compaction.drop_pending_snapshot()
+    del leader.snapshots.compaction.compact_if_due
+    leader.snapshots.compaction.drop_pending_snapshot()
     leader.submit(encode_request(caller.session, deposit + 1, 0, [encode_call("transfer", (ANN, FAR), {})]), bool)
     caller.number += 1
     group.rest(5)
@@ -199,8 +199,8 @@ def test_leader_whose_state_no_snapshot_has_yet_stores_the_rebuilt_one() -> None
 def allow_dry_runs(replica: Replica) -> None:
     """Let the node fork, and count one second for each rebuild and each dry run."""
 
-    replica.reverter._forks = True
-    replica.reverter._clock = itertools.count().__next__
+    replica.snapshots.reverter._forks = True
+    replica.snapshots.reverter._clock = itertools.count().__next__
 
 
 @pytest.fixture(params=["memory", "disk"])
@@ -274,5 +274,5 @@ def test_rebuild_leaves_out_a_command_that_an_operator_has_skipped() -> None:
     wait_for_state(group, {"a": 1})
     leader = group.elect()
     data_of(leader)["outside the log"] = 1
-    leader.reverter._rebuilder.rebuild(leader.raft.log.applied)
+    leader.snapshots.reverter._rebuilder.rebuild(leader.raft.log.applied)
     assert healthy(group)

@@ -58,7 +58,7 @@ class Shop:
 def test_method_of_another_object_is_rejected(target: str, trigger: Any) -> None:
     group = Group(Shop, voters=(1,))
     leader = group.elect()
-    leader.log_time.start()
+    leader.timing.log_time.start()
     with pytest.raises(rayraft.BadCall, match="of the replicated Shop itself"):
         Caller(group, leader).run(leader, "schedule", trigger, target)
 
@@ -67,7 +67,7 @@ def test_method_of_another_object_is_rejected(target: str, trigger: Any) -> None
 def test_own_method_is_called_after_a_restore(target: str) -> None:
     group = Group(Shop, voters=(1,))
     leader = group.elect()
-    leader.log_time.start()
+    leader.timing.log_time.start()
     leader.machine.restore(io.BytesIO(saved(leader.machine)))  # type: ignore[arg-type]
     Caller(group, leader).run(leader, "schedule", timedelta(seconds=1), target)
     group.until(lambda: leader.machine.services.owner.calls == ["clear"])

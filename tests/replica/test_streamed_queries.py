@@ -12,7 +12,7 @@ GET = to_streamed(encode_call("get", ("n",), {}))
 def test_query_is_answered_before_every_member_has_announced_its_rules() -> None:
     group = Group()
     for replica in group.replicas.values():
-        replica.log_time.start()
+        replica.timing.log_time.start()
     group.cut = {3}
     leader = group.elect(1, 2)
     caller = Caller(group, leader)

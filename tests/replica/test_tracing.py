@@ -77,7 +77,7 @@ def test_followers_report_spans_only_for_traced_requests() -> None:
     asked = [message.dst for message in group.seen if isinstance(message, StepsRequest)]
     reported = [message.src for message in group.seen if isinstance(message, StepsReport)]
     assert sorted(asked) == sorted(reported) == sorted(replica.raft.id for replica in group.followers())
-    assert not any(replica._tracing.active for replica in group.replicas.values())
+    assert not any(replica.writes.tracing.active for replica in group.replicas.values())
 
 
 def test_leader_status_shows_sampled_request_latencies_when_enabled() -> None:
@@ -116,7 +116,7 @@ def test_rejected_traced_request_still_returns_spans() -> None:
     steps, answer = trace(group, caller, follower, 1)
     assert status_of(answer) is Status.NOT_LEADER
     assert (steps.write, steps.sync, steps.followers) == (0, 0, 0)
-    assert not follower._tracing.active
+    assert not follower.writes.tracing.active
 
 
 def test_deposed_leader_rejects_a_traced_request_and_drops_its_trace() -> None:
@@ -126,4 +126,4 @@ def test_deposed_leader_rejects_a_traced_request_and_drops_its_trace() -> None:
     leader.submit_traced(encode_request(0, 7, 0, []), answers.append)
     group.until(lambda: answers)
     assert status_of([split_spans(answers[0])[1]]) is Status.NOT_LEADER
-    assert not leader._tracing.active
+    assert not leader.writes.tracing.active

@@ -104,7 +104,7 @@ def test_upgrade_survives_a_restart_from_the_log_or_a_snapshot(snapshot: str) ->
 
     def save() -> None:
         for replica in group.replicas.values():
-            replica.compaction.begin_snapshot()
+            replica.snapshots.compaction.begin_snapshot()
         group.step()
 
     group.until(group.all_equal)
@@ -154,7 +154,7 @@ def check_a_lagging_follower_gets_the_snapshot(group: Group, leader: Replica, ca
     group.cut = {late.raft.id}
     caller.run(leader, UPGRADE_COMMAND, 0, pack_class(Wallet))
     caller.run(leader, "put", 3)
-    leader.compaction.begin_snapshot()
+    leader.snapshots.compaction.begin_snapshot()
     group.step()
     assert leader.raft.log.first_index() > late.raft.log.last_index() + 1, "the log still has the upgrade"
     group.cut = set()
@@ -219,7 +219,7 @@ def test_nondeterministic_migration_is_reported_as_the_divergence_cause() -> Non
     found: list[Any] = []
     group, leader, caller = a_group(digest_entries=3)
     for node in NODES:
-        group[node].divergence_check._on_divergence = found.append
+        group[node].checks.divergence_check._on_divergence = found.append
     caller.run(leader, UPGRADE_COMMAND, 0, pack_class(Dicey))
     for coin in range(8):
         caller.run(leader, "put", coin)
@@ -307,7 +307,7 @@ class Scenario:
     def save(self) -> None:
         for node, replica in self.group.replicas.items():
             if node not in self.group.cut and self.random.random() < 0.5:
-                replica.compaction.begin_snapshot()
+                replica.snapshots.compaction.begin_snapshot()
 
     def crash(self) -> None:
         """Crash a node, if no other is away."""

@@ -36,7 +36,8 @@ class Leader:
             SimpleNamespace(turn_start=1),
         )
         raft, pause = SimpleNamespace(term=1, log=self.log), SimpleNamespace(readers=[])
-        self.handler, self.callers = WaiterHandler(raft, self.machine.guarded_calls, self.clock, pause), []
+        shared = SimpleNamespace(raft=raft, machine=self.machine, turn_clock=self.clock, apply_pause=pause)
+        self.handler, self.callers = WaiterHandler(shared), []
 
     def open(self, *doors):
         self.machine.apply(pack_calls([encode_call("open", doors, {})]))

@@ -352,7 +352,7 @@ class Node:
         self._schedule_wake()
 
     def _split_tiny_requests(self, replica: Replica) -> None:
-        plan, fragmenter = self.world.plan, replica.fragmenter
+        plan, fragmenter = self.world.plan, replica.writes.fragmenter
         replica.raft.rules = LATEST_RULES
         fragmenter.fragment_bytes, fragmenter.max_whole_bytes = plan.fragment_bytes, 2 * plan.fragment_bytes
         fragmenter.max_fragments = 2 if plan.has(Feature.SHARDS) else 12  # resharding throttles slow commands
@@ -389,7 +389,7 @@ class Node:
     def declare_silent_clients_dead(self) -> int:
         """Declare dead the client processes whose heartbeats have timed out, and return how many there were."""
         assert self.replica is not None
-        liveness = self.replica.liveness
+        liveness = self.replica.timing.liveness
         before = liveness.death_count
         liveness.declare_dead(self.replica.awaited_processes)
         self._schedule_wake()
@@ -514,14 +514,14 @@ class Node:
 
     def _check_after_iteration(self, replica: Replica, now: float, *, completed: bool) -> None:
         world, raft, log = self.world, replica.raft, replica.raft.log
-        if replica.divergence_check.divergence is not None:
-            raise world.fail("state machine safety", f"node {self.id}: {replica.divergence_check.divergence}")
+        if replica.checks.divergence_check.divergence is not None:
+            raise world.fail("state machine safety", f"node {self.id}: {replica.checks.divergence_check.divergence}")
         if world.invariants.after_turn(raft, completed=completed):
             text = "node {} becomes leader in term {}; last index {}, commit index {}"
             world.trace.log(text, self.id, raft.term, log.last_index(), world.invariants.highest_commit_index)
         if replica.machine.inputs.recorder is not None:
             self.installation.after_turn(replica, completed=completed)
-        if replica.command_collector.shared_until > raft.now:
+        if replica.writes.collector.shared_until > raft.now:
             world.trace.coverage.on_use(Feature.GROUP_COMMIT)
         world.trace.hash_node_state(self.id, raft.term, log.commit, log.last_index(), raft.is_leader)
         if self.store.truncated_entry_count:

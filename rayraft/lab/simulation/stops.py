@@ -42,7 +42,7 @@ class StopOperator:
         self._gives_up_at = world.now + HOLD_SECONDS
         world.trace.log_fault("commands held", "at nodes {}", [node.id for node in self._holding])
         for node, replica in self._holding.items():
-            replica.planned_snapshots.hold_commands(node.clock_now() + HOLD_SECONDS)
+            replica.snapshots.planned.hold_commands(node.clock_now() + HOLD_SECONDS)
         self._poll()
 
     def _poll(self) -> None:
@@ -53,7 +53,7 @@ class StopOperator:
         self._holding = {node: replica for node, replica in self._holding.items() if node.replica is replica}
         goal, progress = self._goal, []
         for node, replica in self._holding.items():
-            progress.append(each := replica.planned_snapshots.advance(goal, self._to_verify))
+            progress.append(each := replica.snapshots.planned.advance(goal, self._to_verify))
             if each.is_recorded and node.store.snapshot().index < goal:
                 raise world.fail(PLANNED_STOP, f"node {node.id} reported a snapshot at {goal} that it does not have")
             if each.leader_term > self._term:
@@ -68,7 +68,7 @@ class StopOperator:
             world.scheduler.after(POLL_SECONDS, self._poll)
 
     def _check_hold(self, leader: Replica) -> None:
-        if not leader.planned_snapshots.holds_commands:  # it has expired by a fast clock, or the group was fenced
+        if not leader.snapshots.planned.holds_commands:  # it has expired by a fast clock, or the group was fenced
             return
         self._world.trace.coverage.on_use(Feature.PLANNED_SNAPSHOTS)
         log = leader.raft.log

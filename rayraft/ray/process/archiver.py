@@ -53,7 +53,7 @@ class NodeThreadSource:
         self._loop = loop
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
-        return lambda *arguments: self._loop.run(lambda replica: getattr(replica.archiving, name)(*arguments))
+        return lambda *arguments: self._loop.run(lambda replica: getattr(replica.writes.archiving, name)(*arguments))
 
 
 class Archiver:
@@ -106,7 +106,7 @@ class Archiver:
                 wait = self._step(writer)
             except Exception as error:  # without this thread, the archive would fall behind unnoticed
                 text = str(error) if isinstance(error, RayraftError) else traceback.format_exception_only(error)[-1]
-                self._loop.post(lambda replica, text=text: replica.archiving.record_error(text))  # type: ignore[misc]
+                self._loop.post(lambda replica, text=text: replica.writes.archiving.record_error(text))  # type: ignore[misc]
                 wait = UNEXPECTED_ERROR_RETRY_SECONDS
             self._wakeup.wait(wait)
 

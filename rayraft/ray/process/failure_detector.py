@@ -78,7 +78,7 @@ class FailureDetector:
     def probe_disconnected_processes(self, now: float) -> None:
         """Check whether disconnected processes have exited. Only the leader needs to."""
         begun = time.monotonic()
-        liveness = self._replica.liveness
+        liveness = self._replica.timing.liveness
         liveness.tick(self._replica.raft.term, now)
         if self._has_moved_keys:  # no keepalive revives a process that does not know this shard
             liveness.forget_timeouts(self._services.timers.awaited_processes)
@@ -97,10 +97,12 @@ class FailureDetector:
 
     def _disconnected(self, names: Collection[str]) -> list[str]:
         connected = set(self._process_name_by_link.values())
-        return [name for name in names if name not in connected or self._replica.liveness.is_keepalive_overdue(name)]
+        return [
+            name for name in names if name not in connected or self._replica.timing.liveness.is_keepalive_overdue(name)
+        ]
 
     def _probe_other_machines(self, names: Collection[str], now: float) -> None:
-        liveness = self._replica.liveness
+        liveness = self._replica.timing.liveness
         asked = []
         for name in names:
             suspect = self.suspects[name]
@@ -127,7 +129,7 @@ class FailureDetector:
         ]
 
     def _expire(self, names: Collection[str], now: float) -> None:
-        liveness, unheard = self._replica.liveness, []
+        liveness, unheard = self._replica.timing.liveness, []
         for name in names:
             since = self.suspects[name].since
             if liveness.has_keepalive_since(name, since - RECENT_KEEPALIVE_INTERVALS * liveness.keepalive_interval):
@@ -142,12 +144,12 @@ class FailureDetector:
 
     def on_shards_reply(self, timed_out: Collection[str], now: float) -> None:
         """Declare dead the processes that no shard hears from. Pass none if the query failed."""
-        self._next_shards_query = now + self._replica.liveness.keepalive_interval
-        self._replica.liveness.declare_dead(self._unconfirmed(timed_out, now))
+        self._next_shards_query = now + self._replica.timing.liveness.keepalive_interval
+        self._replica.timing.liveness.declare_dead(self._unconfirmed(timed_out, now))
 
     def report_timeouts(self, names: Collection[str], now: float) -> tuple[list[str], int] | None:
         """Return the fields of a `ray.process.shard_liveness.TimeoutReport`, or None unless this node is the leader."""
-        raft, liveness = self._replica.raft, self._replica.liveness
+        raft, liveness = self._replica.raft, self._replica.timing.liveness
         if not raft.is_leader:
             return None
         liveness.tick(raft.term, now)

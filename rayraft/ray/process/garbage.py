@@ -36,7 +36,7 @@ class CycleCollector:
         self._transfers = 0  # of leadership, for the collection that is due
         self._next_grant_at = self._requested_at = 0.0
         self._reset_baseline()
-        replica.extension_handlers.update({REQUEST: self._on_request, GRANT: self._on_grant})
+        replica.handlers.update({REQUEST: self._on_request, GRANT: self._on_grant})
 
     def _reset_baseline(self) -> None:
         self._baseline, self._baseline_index = heap.HeapSize.measure(), self._raft.log.applied

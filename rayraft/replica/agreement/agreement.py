@@ -9,18 +9,13 @@ what a node remembers for that.
 """
 
 from collections import deque
-from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
 
-from rayraft.machine.checks.observer import CommandObserver
-from rayraft.machine.hashing.state_digests import StateDigests
 from rayraft.machine.wire.chunks import is_chunk_request
 from rayraft.machine.wire.requests import Consistency, Status, consistency_of, not_leader_reply, reply
 from rayraft.raft.leader import LeaderRole
-from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
-from rayraft.raft.types import AnyMessage, Extension, NodeId
+from rayraft.raft.types import Extension, NodeId
 from rayraft.replica.admission import ReplyCallback
 from rayraft.replica.agreement.acceptor import Acceptor
 from rayraft.replica.agreement.follower import ResultFollower
@@ -36,18 +31,15 @@ from rayraft.replica.agreement.messages import (
     encode_message,
 )
 from rayraft.replica.agreement.takeover import Finding, Takeover
-from rayraft.replica.config import ReplicaConfig
-from rayraft.replica.faults.health import HaltReason, StateHealth
 from rayraft.replica.faults.replay_check import ReplayCheck
+from rayraft.replica.shared import Shared
 from rayraft.replica.snapshots.compaction import Compaction
 from rayraft.replica.snapshots.exchange import SnapshotExchange
-from rayraft.storage.crash_marker import CrashMarker
 
 SLOW_APPLY_SECONDS = 0.0005  # beyond this, it pays to send a message so that followers apply at the same time
 _STATUSES_WITHOUT_STATE = frozenset({Status.NOT_LEADER, Status.BUSY, Status.FAILED, Status.TOO_STALE})
 
 
-@dataclass(eq=False, repr=False)
 class ResultAgreement:
     """Stands between a node and its callers, for commands, polls and all queries but stale reads.
 
@@ -57,21 +49,22 @@ class ResultAgreement:
        for an election timeout.
     """
 
-    _config: ReplicaConfig
-    _raft: Raft
-    _observer: CommandObserver
-    _digests: StateDigests
-    _health: StateHealth
-    _replay_check: ReplayCheck
-    _marker: CrashMarker
-    _compaction: Compaction
-    _exchange: SnapshotExchange
-    _halt: Callable[[HaltReason, int], None]
-    _send_messages: Callable[[list[AnyMessage]], None]
-    _salt: int  # a random number
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self, shared: Shared, replay_check: ReplayCheck, compaction: Compaction, exchange: SnapshotExchange, salt: int
+    ) -> None:
         """Start from the snapshot that the machine has loaded."""
+        self._config = shared.config
+        self._raft = shared.raft
+        self._observer = shared.machine.observer
+        self._digests = shared.machine.digests
+        self._health = shared.health
+        self._replay_check = replay_check
+        self._marker = shared.crash_marker
+        self._compaction = compaction
+        self._exchange = exchange
+        self._halt = shared.halt
+        self._send_messages = shared.send
+        self._salt = salt  # a random number
         self._chain = self._observer.results
         self._chain.salt = self._salt
         self._observer.sampling_tag = self._sampling_tag

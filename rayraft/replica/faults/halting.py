@@ -4,20 +4,16 @@ The new state comes from another node's snapshot plus the later entries in this 
 the node still votes, acknowledges entries and, if necessary, leads. It does not serve clients.
 """
 
-from collections.abc import Callable
-from dataclasses import dataclass
-
-from rayraft.raft.raft import Raft
-from rayraft.raft.types import NO_NODE, AnyMessage, SnapshotRequest
+from rayraft.raft.types import NO_NODE, SnapshotRequest
 from rayraft.replica.applying import EntryApplier
-from rayraft.replica.faults.health import Halt, HaltReason, StateHealth
+from rayraft.replica.faults.health import Halt, HaltReason
+from rayraft.replica.shared import Shared
 from rayraft.replica.snapshots.compaction import Compaction
 
 # Election timeouts that a stuck leader waits to learn which other nodes are stuck.
 STUCK_LEADER_WAIT_ELECTION_TIMEOUTS = 3
 
 
-@dataclass(eq=False, repr=False)
 class HaltedNodeRecovery:
     """Rebuilds the state of a halted node, which stopped serving because its state is incorrect or stuck.
 
@@ -28,11 +24,12 @@ class HaltedNodeRecovery:
     3. The snapshot is durable and recorded before the state is replaced, so a restart begins from it too.
     """
 
-    _raft: Raft
-    _health: StateHealth
-    _applier: EntryApplier
-    _compaction: Compaction
-    _send: Callable[[list[AnyMessage]], None]
+    def __init__(self, shared: Shared, applier: EntryApplier, compaction: Compaction) -> None:
+        self._raft = shared.raft
+        self._health = shared.health
+        self._applier = applier
+        self._compaction = compaction
+        self._send = shared.send
 
     def advance(self, halt: Halt) -> bool:
         """Make progress on the recovery. Return whether the state has caught up with the log."""

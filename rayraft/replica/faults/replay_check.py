@@ -14,9 +14,6 @@ from collections.abc import Iterator
 from typing import get_args
 
 from rayraft.machine.ambient.time_zone import local_zone
-from rayraft.machine.checks.observer import CommandObserver
-from rayraft.machine.checks.replay_inputs import ReplayInputs
-from rayraft.machine.instance import Instance
 from rayraft.machine.outcomes import (
     NO_ERRORS,
     TIMER_POSITION,
@@ -34,12 +31,11 @@ from rayraft.machine.wire.requests import (
     request_packet,
 )
 from rayraft.raft.quorum import UNBOUNDED_INDEX
-from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
 from rayraft.raft.types import Entry, EntryKind
 from rayraft.replica.config import ReplayCheckLevel
 from rayraft.replica.faults.call_by_call import format_call
-from rayraft.storage.crash_marker import CrashMarker
+from rayraft.replica.shared import Shared
 
 log = logging.getLogger("rayraft")
 REPORT_DELAY_SECONDS = 0.5  # without further commands, after which the last outcomes get an entry of their own
@@ -64,18 +60,14 @@ class ReplayCheck:
        was tolerated. `PlannedSnapshots` takes it, and `Archiving` has it uploaded.
     """
 
-    def __init__(
-        self,
-        level: ReplayCheckLevel,
-        raft: Raft,
-        inputs: ReplayInputs,
-        observer: CommandObserver,
-        instance: Instance,
-        marker: CrashMarker,
-    ) -> None:
-        self._level, self._raft, self._marker = level, raft, marker
-        self._inputs, self._observer, self._instance = inputs, observer, instance
-        self.stored_index = raft.log.last_index()  # earlier processes have logged everything up to here
+    def __init__(self, shared: Shared) -> None:
+        self._level = shared.config.replay_check
+        self._raft = shared.raft
+        self._marker = shared.crash_marker
+        self._inputs = shared.machine.inputs
+        self._observer = shared.machine.observer
+        self._instance = shared.machine.instance
+        self.stored_index = shared.raft.log.last_index()  # earlier processes have logged everything up to here
         self._first_contact: tuple[int, int] | None = None  # the term and commit index of the first leader
         self._live_from = UNBOUNDED_INDEX
         self._executed = self._confirmed = self.last_command_index = 0
@@ -88,8 +80,9 @@ class ReplayCheck:
         self._restored = (0, 0)  # the index of the snapshot that was loaded last, and the term of its versions
         self._leader_versions: dict[str, str] | None = None  # the latest in the applied log
         self._command_versions: dict[str, str] | None = None  # those of the last command since that snapshot
-        if raft.log.term(marker.record.outcomes_last) != marker.record.outcomes_term:  # they describe another log
-            marker.forget_outcomes()
+        record = self._marker.record
+        if self._raft.log.term(record.outcomes_last) != record.outcomes_term:  # they describe another log
+            self._marker.forget_outcomes()
 
     def on_leader_contact(self, term: int, commit: int) -> None:
         self._first_contact = self._first_contact or (term, commit)

@@ -1,18 +1,12 @@
 """Detects a leader whose disk or machine stalls, so that it sends heartbeats but makes little progress."""
 
 from collections import deque
-from dataclasses import dataclass
 
-from rayraft.machine.instance import Instance
-from rayraft.machine.wire.fragments import Reassembly
-from rayraft.raft.raft import Raft
-from rayraft.replica.clock import TurnClock
-from rayraft.replica.disk_state import DiskState
 from rayraft.replica.fragmenting import Fragmenter
 from rayraft.replica.keepalive import Keepalive
 from rayraft.replica.log_sync import BackgroundSync
+from rayraft.replica.shared import Shared
 from rayraft.replica.snapshots.transfer import SnapshotSender
-from rayraft.replica.status import Counters
 
 LEADERSHIP_TRANSFER_BACKOFF_WINDOWS = 5  # in multiples of the window
 
@@ -61,7 +55,6 @@ class SlowLeaderWatchdog:
         self._backoff_until = now + LEADERSHIP_TRANSFER_BACKOFF_WINDOWS * self._window_seconds
 
 
-@dataclass(slots=True, eq=False)
 class StallMonitor:
     """Reports to the watchdog only the stalls that another leader would avoid, and acts on its verdict.
 
@@ -69,20 +62,29 @@ class StallMonitor:
     2. Leadership moves between two large requests, because the next leader would start an incomplete one over.
     """
 
-    _watchdog: SlowLeaderWatchdog
-    _election_timeout: float
-    _raft: Raft
-    _fragments: Reassembly
-    _instance: Instance
-    _turn_clock: TurnClock
-    _background_sync: BackgroundSync | None
-    _fragmenter: Fragmenter
-    _keepalive: Keepalive
-    _snapshot_sender: SnapshotSender
-    _disk: DiskState | None
-    _counters: Counters
-    _slow_turn_index: int = 0  # the applied index when a slow turn last postponed the quorum check
-    _sync_wait: tuple[float, float] = (0.0, 0.0)  # the start of a turn, and its longest wait for a sync
+    def __init__(
+        self,
+        shared: Shared,
+        watchdog: SlowLeaderWatchdog,
+        background_sync: BackgroundSync | None,
+        fragmenter: Fragmenter,
+        keepalive: Keepalive,
+        snapshot_sender: SnapshotSender,
+    ) -> None:
+        self._watchdog = watchdog
+        self._election_timeout = shared.config.raft.election_timeout
+        self._raft = shared.raft
+        self._fragments = shared.machine.fragments
+        self._instance = shared.machine.instance
+        self._turn_clock = shared.turn_clock
+        self._background_sync = background_sync
+        self._fragmenter = fragmenter
+        self._keepalive = keepalive
+        self._snapshot_sender = snapshot_sender
+        self._disk = shared.disk
+        self._counters = shared.counters
+        self._slow_turn_index = 0  # the applied index when a slow turn last postponed the quorum check
+        self._sync_wait = (0.0, 0.0)  # the start of a turn, and its longest wait for a sync
 
     def record_sync_wait(self, seconds: float) -> None:
         """Record that this turn has waited for the disk."""

@@ -1,6 +1,6 @@
 """The read path of a replica: the Raft core confirms a read, and then the object serves it (thesis §6.4)."""
 
-from collections.abc import Callable, Hashable
+from collections.abc import Hashable
 from dataclasses import dataclass
 from functools import partial
 
@@ -17,15 +17,12 @@ from rayraft.machine.wire.requests import (
     query_packet,
     reply,
 )
-from rayraft.raft.raft import Raft
 from rayraft.raft.reads import ReadState
 from rayraft.raft.ready import NotLeader
 from rayraft.replica.admission import ReplyCallback
-from rayraft.replica.faults.health import StateHealth
 from rayraft.replica.group_commit import MAX_HELD_BYTES, Collector
-from rayraft.replica.memory.pausing import ApplyPause
 from rayraft.replica.queries.query_runner import PreparedQuery, QueryRunner
-from rayraft.replica.status import Counters
+from rayraft.replica.shared import Shared
 
 _LINEARIZABLE = int(Consistency.LINEARIZABLE)
 NO_LEASES_MESSAGE = (
@@ -50,19 +47,15 @@ class ReadHandler:
     4. No read runs while the node is paused, or before it knows that it is not a witness.
     """
 
-    def __init__(
-        self,
-        raft: Raft,
-        querying: QueryRunner,
-        health: StateHealth,
-        pause: ApplyPause,
-        counters: Counters,
-        clock: Callable[[], float],
-    ) -> None:
-        self._raft, self._query_runner, self._health = raft, querying, health
-        self._apply_pause, self._counters, self._clock = pause, counters, clock
+    def __init__(self, shared: Shared, querying: QueryRunner, collector: Collector) -> None:
+        self._raft = shared.raft
+        self._query_runner = querying
+        self._health = shared.health
+        self._apply_pause = shared.apply_pause
+        self._counters = shared.counters
+        self._clock = shared.clock
         self.new_reads: list[PendingRead] = []  # not yet passed to the core
-        self.collector = Collector()
+        self._collector = collector
         self.confirmed_reads: list[ReadState] = []  # confirmed at an index that may not be applied yet
         self._pending: dict[PendingRead, None] = {}  # all pending reads, here or in the core, in arrival order
 
@@ -79,16 +72,16 @@ class ReadHandler:
         pending = PendingRead(queries, answer)
         self._pending[pending] = None
         self.new_reads.append(pending)
-        self.collector.callers.add(link)
+        self._collector.callers.add(link)
         # Other reads may need no round, so they fill the batch instead of waiting for it.
-        self.collector.size += len(queries) if consistency_of(queries) == _LINEARIZABLE else MAX_HELD_BYTES
+        self._collector.size += len(queries) if consistency_of(queries) == _LINEARIZABLE else MAX_HELD_BYTES
 
     def start_new_reads(self) -> None:
         """Pass the new reads to the core, unless they wait for more."""
         raft = self._raft
         if self._health.halted is not None:
             self.reject_all(self._health.rejection_reply())
-        if self.collector.holds(self._clock(), len(self._pending) > len(self.new_reads)):
+        if self._collector.holds(self._clock(), len(self._pending) > len(self.new_reads)):
             return
         arrived, self.new_reads = self.new_reads, []
         for pending in arrived:
@@ -163,6 +156,6 @@ class ReadHandler:
 
     def reject_all(self, data: bytes) -> None:
         self.new_reads, self.confirmed_reads = [], []
-        self.collector.clear()
+        self._collector.clear()
         for pending in list(self._pending):
             self._reply(pending, data)

@@ -1,12 +1,10 @@
 """Containing a stall: a slow query that runs in a node's own process, which applies no entries until it ends."""
 
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from rayraft.raft.raft import Raft
-from rayraft.raft.types import AnyMessage, Extension, NodeId
-from rayraft.replica.clock import TurnClock
+from rayraft.raft.types import Extension, NodeId
+from rayraft.replica.shared import Shared
 
 STALL_EXTENSION = "stall"  # its payload has the names of the methods, or nothing once the stall is over
 REPORT_INTERVAL_FRACTION = 0.1  # of the election timeout
@@ -33,8 +31,10 @@ class QueryStalls:
     2. A stalled node keeps reporting the query's methods, so that no other node starts them in its own process.
     """
 
-    def __init__(self, raft: Raft, clock: TurnClock, send: Callable[[list[AnyMessage]], None]) -> None:
-        self._raft, self._clock, self._send = raft, clock, send
+    def __init__(self, shared: Shared) -> None:
+        self._raft = shared.raft
+        self._clock = shared.turn_clock
+        self._send = shared.send
         self._stall: Stall | None = None
         self.reports: dict[NodeId, StallReport] = {}  # from other nodes; may include expired ones
 

@@ -6,16 +6,13 @@ from typing import NamedTuple
 
 import msgspec
 
-from rayraft.machine.guarded_calls import GuardedCalls
 from rayraft.machine.wire.requests import Status, reply
 from rayraft.machine.wire.wait_polls import MAX_WAITING_BYTES, ParkedCall, Wakeups, decode_wait_poll
-from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
 from rayraft.replica.admission import ReplyCallback
-from rayraft.replica.clock import TurnClock
-from rayraft.replica.memory.pausing import ApplyPause
 from rayraft.replica.queries.waiting_lines import MethodLines, Waiter
 from rayraft.replica.queries.watches import LONG_POLL_TIMEOUT_SECONDS
+from rayraft.replica.shared import Shared
 
 GUARDS_PER_APPLY = 10  # per method, after entries are applied
 GUARDS_PER_IDLE_SWEEP, IDLE_SWEEP_SECONDS = 100, 0.005  # the others wait until no entry has been applied for this long
@@ -57,13 +54,16 @@ class WaiterHandler:
     3. ``size`` is the total of all places. From `MAX_WAITING_BYTES` on, only small calls get one.
     """
 
-    def __init__(self, raft: Raft, guarded: GuardedCalls, clock: TurnClock, pause: ApplyPause) -> None:
-        self._raft, self._guarded, self._clock, self._pause = raft, guarded, clock, pause
+    def __init__(self, shared: Shared) -> None:
+        self._raft = shared.raft
+        self._guarded = shared.machine.guarded_calls
+        self._clock = shared.turn_clock
+        self._pause = shared.apply_pause
         self.clients: dict[int, WaitingClient] = {}  # call `advance` in every turn while this is not empty
         self.methods: dict[str, MethodLines] = {}  # pass requests through `TurnOrder` while this is not empty
         self.next_due = FOREVER
         self.size = 0
-        self._epoch = guarded.epoch
+        self._epoch = shared.machine.guarded_calls.epoch
         self._ticket = self._applied = 0
         self._next_tick = self._next_idle_sweep = -FOREVER
         self._regathered_at: float | None = None

@@ -19,17 +19,15 @@ from rayraft.machine.api.change_feed import (
 )
 from rayraft.machine.calls import encode_call
 from rayraft.machine.code.modules import DISK_KEYVALUE_MODULE, KEYVALUE_MODULE
-from rayraft.machine.instance import Instance
 from rayraft.machine.sharding.shard import encode_broadcast
 from rayraft.machine.wire.requests import WRONG_SHARD_REPLY, Status, pack_calls, reply
 from rayraft.machine.wire.spare_polls import decode_any_poll
-from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
 from rayraft.replica.admission import ReplyCallback
 from rayraft.replica.client_liveness import Liveness
-from rayraft.replica.clock import TurnClock
 from rayraft.replica.due_timers import ScheduledCallProposer
 from rayraft.replica.queries.query_runner import PreparedQuery, QueryRunner
+from rayraft.replica.shared import Shared
 
 # An idle poll then gets an empty response, which shows the client that it is still served.
 LONG_POLL_TIMEOUT_SECONDS = 30.0
@@ -55,19 +53,16 @@ class WatchHandler:
     """
 
     def __init__(
-        self,
-        raft: Raft,
-        instance: Instance,
-        clock: TurnClock,
-        querying: QueryRunner,
-        due_timers: ScheduledCallProposer,
-        liveness: Liveness,
-        home: str,
+        self, shared: Shared, querying: QueryRunner, due_timers: ScheduledCallProposer, liveness: Liveness
     ) -> None:
-        """``home`` is the group's ID, which is part of every feed position."""
-        self._raft, self._instance, self._services, self._clock = raft, instance, instance.services, clock
-        self._query_runner, self._scheduled_call_proposer, self._liveness = querying, due_timers, liveness
-        self._group_id = home
+        self._raft = shared.raft
+        self._instance = shared.machine.instance
+        self._services = shared.machine.instance.services
+        self._clock = shared.turn_clock
+        self._query_runner = querying
+        self._scheduled_call_proposer = due_timers
+        self._liveness = liveness
+        self._group_id = shared.cluster_id  # part of every feed position
         self.waiting_polls: dict[WaitingPoll, None] = {}  # in arrival order; call `publish` while not empty
         self._last_published_event = 0  # number of the last event published to the polls
         self._last_shard_move = 0  # the last key move between shards

@@ -3,38 +3,27 @@
 import logging
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from typing import BinaryIO
 
 import rayraft.replica.snapshots.compaction_policy as policy
-from rayraft.machine.archive_state import ArchiveState
-from rayraft.machine.checks.observer import CommandObserver
-from rayraft.machine.instance import Instance
-from rayraft.machine.protocol import Reloadable
 from rayraft.raft.quorum import UNBOUNDED_INDEX
-from rayraft.raft.raft import Raft
 from rayraft.raft.types import ENTRY_OVERHEAD_BYTES, Entry, HardState, SnapshotMeta
 from rayraft.replica.admission import Admission
 from rayraft.replica.applying import EntryApplier
-from rayraft.replica.config import ReplicaConfig
-from rayraft.replica.disk_state import DiskState
 from rayraft.replica.faults.divergence_check import DivergenceCheck
-from rayraft.replica.faults.health import StateHealth
 from rayraft.replica.memory.heap import collect_all
-from rayraft.replica.memory.pausing import ApplyPause, Unfinished
+from rayraft.replica.memory.pausing import Unfinished
 from rayraft.replica.queries.standby_thread import on_node_thread
+from rayraft.replica.shared import Shared
 from rayraft.replica.snapshots.set_order import SetSearch
 from rayraft.replica.snapshots.snapshotter import RetryWithoutFork, SnapshotNotSaved, Snapshotter
 from rayraft.replica.snapshots.transfer import SnapshotSender
 from rayraft.replica.snapshots.trial_load import trial_for
-from rayraft.replica.status import Counters
-from rayraft.storage.protocol import LogStore, SnapshotStore
 
 log = logging.getLogger("rayraft")
 LARGE_SNAPSHOT_BYTES = 8 << 20  # bytes; at this size, freeing the old state first is worth a full garbage collection
 
 
-@dataclass(eq=False, repr=False)
 class Compaction:
     """Manages the snapshots at the start of a node's log, both its own and those received from other nodes.
 
@@ -62,25 +51,32 @@ class Compaction:
        the loaded copy, as its replay would. It applies nothing while it saves such a state.
     """
 
-    _config: ReplicaConfig
-    _raft: Raft
-    _machine: Reloadable
-    _instance: Instance
-    _observer: CommandObserver
-    _archive: ArchiveState
-    _store: LogStore
-    _snapshots: SnapshotStore
-    _snapshotter: Snapshotter
-    _health: StateHealth
-    _apply_pause: ApplyPause
-    _applier: EntryApplier
-    _divergence_check: DivergenceCheck
-    _snapshot_sender: SnapshotSender
-    _admission: Admission
-    _counters: Counters
-    _disk: DiskState | None
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        shared: Shared,
+        snapshotter: Snapshotter,
+        applier: EntryApplier,
+        divergence_check: DivergenceCheck,
+        snapshot_sender: SnapshotSender,
+        admission: Admission,
+    ) -> None:
+        self._config = shared.config
+        self._raft = shared.raft
+        self._machine = shared.machine
+        self._instance = shared.machine.instance
+        self._observer = shared.machine.observer
+        self._archive = shared.machine.archive
+        self._store = shared.log_store
+        self._snapshots = shared.snapshot_store
+        self._snapshotter = snapshotter
+        self._health = shared.health
+        self._apply_pause = shared.apply_pause
+        self._applier = applier
+        self._divergence_check = divergence_check
+        self._snapshot_sender = snapshot_sender
+        self._admission = admission
+        self._counters = shared.counters
+        self._disk = shared.disk
         self._interval = policy.first_interval(
             self._config, self._raft.id, self._raft.configuration.members(), self._store.snapshot().index
         )

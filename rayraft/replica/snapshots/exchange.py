@@ -1,33 +1,26 @@
 """Snapshot exchange between nodes (§7): when the leader sends one, and how a follower handles it."""
 
-from collections.abc import Callable
-from dataclasses import dataclass
-
 from rayraft.errors import DiskFull
-from rayraft.raft.raft import Raft
 from rayraft.raft.ready import Ready
 from rayraft.raft.types import AnyMessage, InstallSnapshot, InstallSnapshotResponse, SnapshotMeta, SnapshotRequest
-from rayraft.replica.faults.health import Halt, HaltReason, StateHealth
+from rayraft.replica.faults.health import Halt, HaltReason
+from rayraft.replica.shared import Shared
 from rayraft.replica.snapshots.compaction import Compaction
 from rayraft.replica.snapshots.transfer import SnapshotReceiver, SnapshotSender
-from rayraft.replica.status import Counters
-from rayraft.storage.protocol import LogStore, SnapshotStore
 
 
-@dataclass(eq=False, repr=False)
 class SnapshotExchange:
     """Connects the chunked transfers of `rayraft.replica.snapshots.transfer` to the core, the log and the state."""
 
-    _raft: Raft
-    _sender: SnapshotSender
-    _compaction: Compaction
-    _store: LogStore
-    _snapshots: SnapshotStore
-    _health: StateHealth
-    _counters: Counters
-    _send: Callable[[list[AnyMessage]], None]
-
-    def __post_init__(self) -> None:
+    def __init__(self, shared: Shared, sender: SnapshotSender, compaction: Compaction) -> None:
+        self._raft = shared.raft
+        self._sender = sender
+        self._compaction = compaction
+        self._store = shared.log_store
+        self._snapshots = shared.snapshot_store
+        self._health = shared.health
+        self._counters = shared.counters
+        self._send = shared.send
         self._receiver = SnapshotReceiver(self._snapshots)
         self._last_witness_snapshot: SnapshotMeta | None = None  # the last snapshot received without data
 

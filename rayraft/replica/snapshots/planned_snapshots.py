@@ -5,14 +5,11 @@ from collections.abc import Callable
 import msgspec
 
 from rayraft.raft.quorum import UNBOUNDED_INDEX
-from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
-from rayraft.replica.config import ReplicaConfig
 from rayraft.replica.faults.divergence_check import DivergenceCheck
-from rayraft.replica.faults.health import StateHealth
 from rayraft.replica.faults.replay_check import ReplayCheck
+from rayraft.replica.shared import Shared
 from rayraft.replica.snapshots.compaction import Compaction
-from rayraft.storage.protocol import LogStore
 
 TICK_SECONDS = 0.25  # idleness is sampled, so that it costs a command nothing
 MAX_IDLE_SNAPSHOT_BYTES = 32 << 20
@@ -46,21 +43,18 @@ class PlannedSnapshots:
     """
 
     def __init__(
-        self,
-        config: ReplicaConfig,
-        raft: Raft,
-        store: LogStore,
-        compaction: Compaction,
-        divergence_check: DivergenceCheck,
-        replay_check: ReplayCheck,
-        health: StateHealth,
+        self, shared: Shared, compaction: Compaction, divergence_check: DivergenceCheck, replay_check: ReplayCheck
     ) -> None:
-        self._raft, self._store, self._compaction, self._health = raft, store, compaction, health
-        self._divergence_check, self._replay_check = divergence_check, replay_check
+        self._raft = shared.raft
+        self._store = shared.log_store
+        self._compaction = compaction
+        self._health = shared.health
+        self._divergence_check = divergence_check
+        self._replay_check = replay_check
         self.holds_commands, self._hold_until = False, 0.0
         self.index_to_verify = 0  # of another node's snapshot
         self._requested_goal, self._awaited_until = 0, -FOREVER
-        self._idle_delay = config.idle_snapshot_delay
+        self._idle_delay = shared.config.idle_snapshot_delay
         self._seen_command_index = 0
         self._idle_at, self._last_idle_at = FOREVER, -FOREVER
         self._seen_goal = self._reached_goal = 0

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
-from rayraft.machine.protocol import Reloadable
+from rayraft.machine.protocol import StateMachine
 from rayraft.machine.snapshots import StateNotPreserved
 from rayraft.replica.memory.forked import MAX_RESULT_BYTES, POLL_SECONDS, ChildFailed, fork
 from rayraft.replica.memory.headroom import format_megabytes, headroom, heap_bytes
@@ -46,7 +46,7 @@ class TrialInconclusive(Exception):
     """A trial in a forked child has failed, possibly because of the fork."""
 
 
-def trial_for(machine: Reloadable) -> TrialLoad | None:
+def trial_for(machine: StateMachine) -> TrialLoad | None:
     """Return None for a built-in class, which keeps users' values pickled, so that its snapshots always load."""
     return machine.trial_load if machine.queries.has_user_class else None
 

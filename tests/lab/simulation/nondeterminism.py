@@ -138,7 +138,7 @@ class _Node:
             clock=lambda: scheduler.now,
             deaths=CrashMarker(self.crash_record),
         )
-        replica.log_time.start()
+        replica.timing.log_time.start()
         replica.set_group_commit(simulation.plan.seed % 2 == 0)
         replica.enable_agreement(salt=simulation.rng.getrandbits(64))
         self.replica = replica
@@ -330,11 +330,11 @@ class ResultSimulation:
 
     def _has_latest_rules(self) -> bool:
         replicas = [node.replica for node in self.leaders() if node.replica is not None]
-        if not replicas or not replicas[0].proposer.may_propose:
+        if not replicas or not replicas[0].writes.proposer.may_propose:
             return False
         if replicas[0].machine.sessions.rules == LATEST_RULES:
             return True
-        replicas[0].raft.propose(replicas[0].proposer.batch_requests([]))
+        replicas[0].raft.propose(replicas[0].writes.proposer.batch_requests([]))
         return False
 
     def _check_final_state(self) -> None:

@@ -45,7 +45,7 @@ def test_archive_status_reports_lag_when_the_leaders_clock_is_behind() -> None:
     deployment.store.down_until = 30.0
     deployment.scheduler.run_until(13.0)
     leader.wall_clock_skew -= 500.0
-    archiving = leader.replica.archiving
+    archiving = leader.replica.writes.archiving
     archiving.record_progress(archiving._progress)  # its time is now in the future
     deployment.scheduler.run_until(16.0)
     status = archiving.status()
@@ -60,8 +60,8 @@ def test_attaching_the_same_archive_during_an_outage_keeps_its_lag() -> None:
     assert leader.replica is not None
     deployment.store.down_until = 30.0
     deployment.scheduler.run_until(13.0)
-    leader.replica.archiving.on_attachment_changed()
-    status = leader.replica.archiving.status()
+    leader.replica.writes.archiving.on_attachment_changed()
+    status = leader.replica.writes.archiving.status()
     assert status is not None
     assert status.lag > 1.0
 

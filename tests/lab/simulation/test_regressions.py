@@ -103,10 +103,10 @@ def test_leader_ignores_the_state_digest_of_a_witness() -> None:
     leader = group.elect()
     index = leader.raft.propose_digest()
     group.lose = lambda message: isinstance(message, StateDigest)  # the verdict waits for that of node 2
-    group.until(lambda: leader.divergence_check.latest_digest_index == index)
+    group.until(lambda: leader.checks.divergence_check.latest_digest_index == index)
     leader.receive(StateDigest(leader.raft.term, 3, leader.raft.id, index, b"of nothing"))
     group.lose = lambda message: False
-    group.until(lambda: leader.divergence_check.last_decided_index >= index)
+    group.until(lambda: leader.checks.divergence_check.last_decided_index >= index)
     assert leader.status().divergence is None
 
 

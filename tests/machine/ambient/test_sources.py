@@ -292,7 +292,7 @@ class StampedStore:
 def test_migration_from_a_built_in_class_is_the_same_on_every_node() -> None:
     group = Group(rayraft.KeyValue)
     for replica in group.replicas.values():
-        replica.log_time.start()
+        replica.timing.log_time.start()
     leader = group.elect()
     caller = Caller(group, leader)
     answers = caller.submit(leader, UPGRADE_COMMAND, 0, pack_class(StampedStore))

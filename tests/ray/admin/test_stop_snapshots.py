@@ -103,19 +103,19 @@ def test_no_command_or_timer_follows_the_snapshots(group: Operated, caplog: pyte
 def test_slow_snapshot_is_awaited_unless_there_is_a_timeout(group: Operated, limit: float) -> None:
     group.caller.run(group.elect(), "tick")
     group.limit, done_at = limit, group.now + 2 * IDLE_SECONDS
-    snapshotter = group.followers()[0].compaction._snapshotter
+    snapshotter = group.followers()[0].snapshots.compaction._snapshotter
     finish = snapshotter.poll
     snapshotter.poll = lambda: finish() if group.now > done_at else None  # type: ignore[method-assign]
     group.take()
     assert group.is_taken == (limit == FOREVER)
     if group.is_taken:  # the hold has lasted too
         assert group.with_nothing_to_replay() == {1, 2, 3}
-        assert all(replica.planned_snapshots.is_awaited for replica in group.replicas.values())
+        assert all(replica.snapshots.planned.is_awaited for replica in group.replicas.values())
         write(group, group.caller, 1)
 
 
 def test_wait_without_a_timeout_ends_if_nothing_happens(group: Operated, caplog: pytest.LogCaptureFixture) -> None:
-    group.limit, group.followers()[0].compaction.request_snapshot = FOREVER, lambda: None  # type: ignore[method-assign]
+    group.limit, group.followers()[0].snapshots.compaction.request_snapshot = FOREVER, lambda: None  # type: ignore[method-assign]
     assert group.take() < IDLE_SECONDS + 1
     assert not group.is_taken
     assert "it makes no progress" in caplog.text

@@ -88,7 +88,12 @@ def append_entry(node: NodeService) -> int:
 def snapshot(node: NodeService) -> bool:
     index = append_entry(node)
     node.take_snapshot()
-    until(lambda: on(node, lambda replica: not (replica.compaction.is_saving_snapshot or replica.compaction.busy)))
+    until(
+        lambda: on(
+            node,
+            lambda replica: not (replica.snapshots.compaction.is_saving_snapshot or replica.snapshots.compaction.busy),
+        )
+    )
     return bool(on(node, lambda replica: replica.recorded_snapshot.index >= index))
 
 
@@ -104,8 +109,8 @@ def backup(node: NodeService) -> bool:
 
 def periodic_digest(node: NodeService) -> bool:
     index = on(node, lambda replica: replica.raft.propose_digest(b""))
-    until(lambda: on(node, lambda replica: replica.divergence_check.last_decided_index >= index))
-    return bool(on(node, lambda replica: replica.divergence_check.verified_index >= index))
+    until(lambda: on(node, lambda replica: replica.checks.divergence_check.last_decided_index >= index))
+    return bool(on(node, lambda replica: replica.checks.divergence_check.verified_index >= index))
 
 
 def requested_digest(node: NodeService) -> bool:
@@ -116,7 +121,7 @@ def requested_digest(node: NodeService) -> bool:
 
 
 def slow_query(node: NodeService) -> bool:
-    on(node, lambda replica: replica.query_runner._slow_methods.add("all"))
+    on(node, lambda replica: replica.reads.query_runner._slow_methods.add("all"))
     try:
         return numbers_of(node) == []
     except QueryAborted:

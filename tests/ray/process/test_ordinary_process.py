@@ -128,7 +128,7 @@ def test_node_that_cannot_fork_saves_and_loads_on_its_own_thread_and_stays_respo
 
         def reload_once_saved(replica: Replica) -> None:
             MAY_SAVE.set()
-            replica.compaction.load(replica.recorded_snapshot)
+            replica.snapshots.compaction.load(replica.recorded_snapshot)
 
         MAY_SAVE.set()
         until(lambda: loop.run(lambda replica: replica.recorded_snapshot.index >= index))

@@ -21,10 +21,11 @@ class Leader:
 
     def __init__(self: Any, number: int) -> None:
         self.name, self.now = f"kv#{number}", 0
-        self.raft, self.liveness = SimpleNamespace(term=1, is_leader=True), Liveness(TIMEOUT)
+        self.raft = SimpleNamespace(term=1, is_leader=True)
+        self.timing = SimpleNamespace(liveness=Liveness(TIMEOUT))
         self.shard = Shard({"number": number, "of": 3, "owned": b"\1"})
         self.timers, self.awaited_processes = self, []
-        self.processes_ended = self.liveness.record_exits
+        self.processes_ended = self.timing.liveness.record_exits
         self.detector = FailureDetector(self, self, lambda _: None, self.query_shards)
 
     def query_shards(self: Any, names: Collection[str]) -> None:
@@ -58,8 +59,8 @@ def survives(shards: list[Any], seconds: int, contacting: int | None = None) -> 
             each.now += 1
             each.detector.probe_disconnected_processes(each.now)
         if contacting is not None:
-            shards[contacting].liveness.record_keepalive(OWNER, awaited=True, polling=True)
-    return OWNER not in shards[2].liveness.dead_processes
+            shards[contacting].timing.liveness.record_keepalive(OWNER, awaited=True, polling=True)
+    return OWNER not in shards[2].timing.liveness.dead_processes
 
 
 @pytest.mark.parametrize("contacting", range(3))

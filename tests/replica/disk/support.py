@@ -108,7 +108,7 @@ class DiskGroup(Group):
             database.close()
             self.failures[node] = error
         else:
-            self.replicas[node].snapshot_sender._chunk_bytes = self.chunk_bytes
+            self.replicas[node].snapshots.sender._chunk_bytes = self.chunk_bytes
 
     def kill(self, node: NodeId) -> None:
         """Stop a node. Its next process finds the files as they are now, whatever its threads still do."""
@@ -128,9 +128,9 @@ class DiskGroup(Group):
         replica = self.replicas.pop(node)
         self.logs[node].crash()
         self.before_close()
-        replica.compaction.close()
+        replica.snapshots.compaction.close()
         replica.apply_pause.wait()
-        replica.applier.close()
+        replica.shared.crash_marker.close()
         self.databases[node].close()
 
     def close(self) -> None:
@@ -173,7 +173,9 @@ class DiskGroup(Group):
         while not condition():
             assert self.now < deadline, "the condition never held"
             assert time.monotonic() < real_deadline, "a thread never finished"
-            busy = any(r.compaction.is_saving_snapshot or r.apply_pause.readers for r in self.replicas.values())
+            busy = any(
+                r.snapshots.compaction.is_saving_snapshot or r.apply_pause.readers for r in self.replicas.values()
+            )
             threading.Event().wait(0.002 * busy)
             self.step(STEP / 10 if busy else STEP)
 
@@ -188,9 +190,11 @@ class DiskGroup(Group):
         """Take a snapshot of everything that is acknowledged, by default on all running nodes."""
         replicas = [self[node] for node in nodes or self.replicas]
         index = self.elect().raft.log.applied
-        self.until(lambda: all(r.raft.log.applied >= index and not r.compaction.is_saving_snapshot for r in replicas))
+        self.until(
+            lambda: all(r.raft.log.applied >= index and not r.snapshots.compaction.is_saving_snapshot for r in replicas)
+        )
         for replica in replicas:
-            replica.compaction.request_snapshot()
+            replica.snapshots.compaction.request_snapshot()
         self.until(lambda: all(replica.recorded_snapshot.index >= index for replica in replicas))
         return replicas[0].recorded_snapshot
 

@@ -159,7 +159,7 @@ def check_commands_during_checkpoints(group: DiskGroup, patch: pytest.MonkeyPatc
 
     patch.setattr(StateDatabase, "checkpoint", held)
     group.write(range(30))
-    replica.compaction.begin_snapshot()
+    replica.snapshots.compaction.begin_snapshot()
     at_snapshot = sum(group.counts.values()), dict(group.counts)
     group.write(range(15, 45))
 

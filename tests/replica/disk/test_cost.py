@@ -75,15 +75,15 @@ def check_resuming(new_group: NewGroup, *, newer: bool) -> None:
     link = Link(group, node)
     group.until(lambda: link.bytes > 0.7 * size)
     group.kill(node)
-    group.until(lambda: not group.elect().snapshot_sender.transfers_by_follower)
+    group.until(lambda: not group.elect().snapshots.sender.transfers_by_follower)
     if newer:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(compaction_policy, "first_index_for_followers", lambda *_: UNBOUNDED_INDEX)
             for key in range(1000, 1004):
                 group.write([key])
-            group.elect().snapshot_sender.stop_all()
+            group.elect().snapshots.sender.stop_all()
             group.snapshot()
-            group.elect().snapshot_sender.stop_all()
+            group.elect().snapshots.sender.stop_all()
             group.elect().raft.report_snapshot(node, delivered=False)
     group.start(node)
     group.assert_matches_model()
@@ -109,7 +109,7 @@ def test_slow_leader_finishes_a_snapshot_transfer_before_it_steps_down(new_group
     group, node, size = with_an_empty_follower(new_group)
     link, leader = Link(group, node), group.elect()
     group.until(lambda: link.bytes > 0.2 * size)
-    leader._watchdog.slow_turns.extend([group.now] * 3)
+    leader.writes.watchdog.slow_turns.extend([group.now] * 3)
     group.until(lambda: leader.counters.handed_over)
     assert link.bytes >= size
     group.assert_matches_model()
@@ -126,7 +126,7 @@ def test_slow_leader_steps_down_unless_rocksdb_is_flushing(new_group: NewGroup, 
             group.write(range(key, key + 20))
             group.databases[leader.raft.id]._source.flush()
         began = group.now
-        group.now += 1.1 * leader._watchdog.slow_turn_seconds
+        group.now += 1.1 * leader.writes.watchdog.slow_turn_seconds
         leader.turn(began)
         group.step()
     assert bool(leader.counters.handed_over) != is_flushing
@@ -148,12 +148,12 @@ def check_transfer_under_load(new_group: NewGroup) -> None:
     group, node, _ = with_an_empty_follower(new_group)
     Link(group, node)
     leader = group.elect()
-    group.until(lambda: leader.snapshot_sender.transfers_by_follower)
+    group.until(lambda: leader.snapshots.sender.transfers_by_follower)
     for key in range(3):
         for _ in range(4):
             group.write([key])
-        leader.compaction.request_snapshot()
-        while leader.compaction.is_saving_snapshot:
+        leader.snapshots.compaction.request_snapshot()
+        while leader.snapshots.compaction.is_saving_snapshot:
             group.step(0.0)
     assert not group[node].counters.snapshots_installed
     group.assert_matches_model()

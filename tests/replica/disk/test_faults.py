@@ -94,8 +94,8 @@ def test_missing_database_file_stops_the_node_and_a_restart_recovers(new_group: 
     assert group.databases[1]._path is not None
     next(group.databases[1]._path.glob("*.sst")).unlink()
     group.write([1])
-    group[1].compaction.request_snapshot()
-    group.until(lambda: group[1].compaction.last_snapshot_error)
+    group[1].snapshots.compaction.request_snapshot()
+    group.until(lambda: group[1].snapshots.compaction.last_snapshot_error)
     group.guarded(1, lambda _: group.databases[1].is_busy())  # as the disk monitor does
     assert isinstance(group.failures[1], DamagedLog)
     group.start(1)

@@ -18,7 +18,7 @@ def slow_commands(monkeypatch: pytest.MonkeyPatch) -> None:
 def write_and_settle(group: DiskGroup, commands: int) -> None:
     for first in range(commands):
         group.write(range(first, first + 10))
-        group.until(lambda: not any(replica.compaction.busy for replica in group.replicas.values()))
+        group.until(lambda: not any(replica.snapshots.compaction.busy for replica in group.replicas.values()))
 
 
 @pytest.mark.parametrize("limit", [5 * APPLY_SECONDS, None])
@@ -40,19 +40,19 @@ def test_snapshot_taken_to_limit_replay_time_is_not_used_before_its_digest_is_ve
     group = new_group(max_replay_time=APPLY_SECONDS, digest_entries=1000)
     group.lose = lambda message: type(message).__name__ == "StateDigest"
     write_and_settle(group, 10)
-    assert all(replica.compaction.unverified_snapshot_index for replica in group.replicas.values())
-    assert all(r.recorded_snapshot.index <= r.divergence_check.verified_index for r in group.replicas.values())
+    assert all(replica.snapshots.compaction.unverified_snapshot_index for replica in group.replicas.values())
+    assert all(r.recorded_snapshot.index <= r.checks.divergence_check.verified_index for r in group.replicas.values())
 
 
 def test_snapshot_to_limit_replay_time_is_postponed_while_the_leader_sends_a_snapshot(new_group: NewGroup) -> None:
     group, _, _ = with_an_empty_follower(lambda **settings: new_group(max_replay_time=100 * APPLY_SECONDS, **settings))
     leader = group.elect()
-    group.until(lambda: leader.snapshot_sender.transfers_by_follower)
+    group.until(lambda: leader.snapshots.sender.transfers_by_follower)
     snapshots = leader.counters.snapshots
-    leader.compaction._interval.replay_seconds = 100 * APPLY_SECONDS
+    leader.snapshots.compaction._interval.replay_seconds = 100 * APPLY_SECONDS
     group.write([1])
-    assert leader.snapshot_sender.transfers_by_follower
-    assert not leader.compaction.is_saving_snapshot
+    assert leader.snapshots.sender.transfers_by_follower
+    assert not leader.snapshots.compaction.is_saving_snapshot
     group.assert_matches_model()
     group.write([2])
     group.until(lambda: leader.counters.snapshots > snapshots)

@@ -21,7 +21,7 @@ def digesting(group: Group) -> list[tuple[float, NodeId]]:
     """Return a list that gets the time and the node of each digest that begins."""
     begun = []
     for node, replica in group.replicas.items():
-        digester = replica.divergence_check.digester
+        digester = replica.checks.divergence_check.digester
 
         def start(digest: Callable[[], bytes], pause: Any, node: NodeId = node, really: Any = digester.start) -> None:
             begun.append((group.now, node))
@@ -38,11 +38,13 @@ def one_waits(**settings: Any) -> tuple[Group, Caller, Replica]:
     write(group, caller, 3)
     mark = group.elect().raft.propose_digest()
     group.until(
-        lambda: all(replica.divergence_check.latest_digest_index == mark for replica in group.replicas.values())
+        lambda: all(replica.checks.divergence_check.latest_digest_index == mark for replica in group.replicas.values())
     )
-    last = max(group.replicas.values(), key=lambda replica: replica.divergence_check._comparison.digest_start_at or 0.0)
-    assert last.divergence_check._comparison.digest_start_at is not None
-    assert last.divergence_check._comparison.digest_start_at > group.now
+    last = max(
+        group.replicas.values(), key=lambda replica: replica.checks.divergence_check._comparison.digest_start_at or 0.0
+    )
+    assert last.checks.divergence_check._comparison.digest_start_at is not None
+    assert last.checks.divergence_check._comparison.digest_start_at > group.now
     return group, caller, last
 
 
@@ -92,7 +94,7 @@ def test_digest_order_leaves_a_majority_running_in_every_configuration(
 ) -> None:
     group = Group(digest_entries=1000)
     group.elect()
-    check = group[2].divergence_check
+    check = group[2].checks.divergence_check
     raft = SimpleNamespace(id=2, leader=1, configuration=configuration, log=group[2].raft.log)
     vars(check)["_raft"] = raft
     for raft.id, place in places.items():
@@ -101,7 +103,7 @@ def test_digest_order_leaves_a_majority_running_in_every_configuration(
 
 def check_commits_go_on() -> None:
     group, caller, node = one_waits()
-    mark = node.divergence_check.latest_digest_index
+    mark = node.checks.divergence_check.latest_digest_index
     write(group, caller, 5, "behind")
     assert node.raft.log.commit > mark
     assert node.raft.log.applied == mark
@@ -118,7 +120,7 @@ def test_node_waiting_to_compute_a_digest_acks_entries_but_applies_none() -> Non
 
 def check_a_new_leader_does_not_wait() -> None:
     group, _, node = one_waits(election_timeout=0.1, heartbeat_interval=0.02)
-    node.divergence_check._comparison.digest_start_at = group.now + 1000.0
+    node.checks.divergence_check._comparison.digest_start_at = group.now + 1000.0
     node.raft.report_down(group.elect().raft.id, node.raft.now)
     group.cut = {group.elect().raft.id}
     group.elect(node.raft.id)
@@ -134,7 +136,7 @@ def test_newly_elected_leader_stops_waiting_for_its_turn_to_compute_a_state_dige
 
 def check_a_snapshot_ends_the_turn() -> None:
     group, caller, node = one_waits(snapshot_entries=10, snapshot_trailing=0)
-    node.divergence_check._comparison.digest_start_at = group.now + 1000.0
+    node.checks.divergence_check._comparison.digest_start_at = group.now + 1000.0
     group.cut = {node.raft.id}
     for _ in range(8):
         write(group, caller, 10)

@@ -94,7 +94,9 @@ def check_simulated(seed: int) -> None:
 
     def has_compared() -> bool:
         return any(
-            node.replica.divergence_check.verified_index for node in simulation.world.nodes.values() if node.replica
+            node.replica.checks.divergence_check.verified_index
+            for node in simulation.world.nodes.values()
+            if node.replica
         )
 
     if not has_compared():  # the run may have ended while the leader was waiting for a digest
@@ -132,7 +134,7 @@ def test_new_leader_completes_a_pending_digest_comparison() -> None:
     first = group.elect()
     mark = first.raft.propose_digest()
     group.until(
-        lambda: all(replica.divergence_check.latest_digest_index == mark for replica in group.replicas.values())
+        lambda: all(replica.checks.divergence_check.latest_digest_index == mark for replica in group.replicas.values())
     )
     group.cut = {first.raft.id}
     group.lose = lambda message: False
@@ -339,7 +341,7 @@ def check_random_scenario(seed: int) -> None:
         elif kind == "cut" and calm:
             group.cut = {node}
         elif kind == "save":
-            group[rng.choice(up)].compaction.begin_snapshot()
+            group[rng.choice(up)].snapshots.compaction.begin_snapshot()
         elif kind == "compare":
             group.elect().raft.propose_digest()
         elif kind == "write":
@@ -386,7 +388,7 @@ def test_node_that_diverges_again_on_replay_is_detected_and_rebuilt() -> None:
     caller = Caller(group, group.elect())
     caller.run(group.elect(), "keep", 1)
     for replica in group.replicas.values():
-        replica.compaction.begin_snapshot()
+        replica.snapshots.compaction.begin_snapshot()
     group.elect().raft.propose_digest()
     group.until(lambda: all(replica.status().snapshot for replica in group.replicas.values()))
     caller.run(group.elect(), "roll", 10**9)
@@ -422,7 +424,7 @@ def check_a_wrong_snapshot_does_not_spread() -> None:
     group.cut = {behind.raft.id}
     write(group, caller, 5, "without it")
     corrupt(group, wrong.raft.id)
-    wrong.compaction.begin_snapshot()
+    wrong.snapshots.compaction.begin_snapshot()
     for _ in range(50):
         group.step()  # it is saved, but not confirmed by the others yet
     group.cut = set()
@@ -447,7 +449,7 @@ def test_log_is_compacted_only_after_the_snapshot_digest_is_verified() -> None:
     write(group, Caller(group, group.elect()), 5)
     group.lose = lambda message: isinstance(message, StateDigest)
     leader = group.elect()
-    leader.compaction.begin_snapshot()
+    leader.snapshots.compaction.begin_snapshot()
     for _ in range(20):
         group.step()
     assert leader.status().snapshot == 0
@@ -464,15 +466,19 @@ def test_snapshot_for_rebuilding_a_peer_is_the_newest_one_not_an_older_unverifie
     group.lose = lambda message: isinstance(message, StateDigest)
     leader = group.elect()
     for _ in range(2):
-        waiting = leader.compaction.unverified_snapshot_index
+        waiting = leader.snapshots.compaction.unverified_snapshot_index
         write(group, caller, 5)
-        leader.compaction.request_snapshot()
-        leader.compaction.compact_if_due()
-        leader.compaction.record_snapshot_for_halted_peer(waiting)
+        leader.snapshots.compaction.request_snapshot()
+        leader.snapshots.compaction.compact_if_due()
+        leader.snapshots.compaction.record_snapshot_for_halted_peer(waiting)
         group.until(
-            lambda: leader.divergence_check.last_decided_index >= leader.compaction.unverified_snapshot_index > 0
+            lambda: (
+                leader.checks.divergence_check.last_decided_index
+                >= leader.snapshots.compaction.unverified_snapshot_index
+                > 0
+            )
         )
-    leader.compaction.record_snapshot_for_halted_peer(waiting + 1)
+    leader.snapshots.compaction.record_snapshot_for_halted_peer(waiting + 1)
     assert leader.recorded_snapshot.index > waiting
     group.snapshots[leader.raft.id].load(leader.recorded_snapshot)
 
@@ -566,11 +572,11 @@ def test_log_replay_identifies_the_nondeterministic_command(method: str, args: t
     group = Group(Dice, digest_entries=1000)
     evidence: list[Evidence] = []
     for replica in group.replicas.values():
-        replica.divergence_check._on_divergence = evidence.append
+        replica.checks.divergence_check._on_divergence = evidence.append
     caller = Caller(group, group.elect())
     for number in range(20):
         caller.run(group.elect(), "keep", number)
-    group.elect().compaction.begin_snapshot()
+    group.elect().snapshots.compaction.begin_snapshot()
     group.until(lambda: group.elect().status().snapshot)
     caller.run(group.elect(), "keep", 0)
     caller.run(group.elect(), method, *args)
@@ -584,7 +590,7 @@ def test_log_replay_identifies_the_nondeterministic_command(method: str, args: t
     assert found.call == f"{method}({', '.join(map(repr, args))})"
     assert found.index == at
     leader = group.elect()
-    leader.divergence_check.record_cause(str(found))
+    leader.checks.divergence_check.record_cause(str(found))
     assert f"{method}(" in str(leader.status().divergence)
 
 
@@ -593,7 +599,7 @@ def test_no_command_is_blamed_when_replay_is_deterministic() -> None:
     write(group, Caller(group, group.elect()), 5)
     wrong = group.followers()[0]
     evidence: list[Evidence] = []
-    wrong.divergence_check._on_divergence = evidence.append
+    wrong.checks.divergence_check._on_divergence = evidence.append
     corrupt(group, wrong.raft.id)
     compare(group)
     group.until(lambda: evidence)

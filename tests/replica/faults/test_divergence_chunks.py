@@ -15,7 +15,7 @@ from tests.replica.support import Caller, Group, compare, corrupt, data_of, heal
 def compared_group(cls: type) -> Group:
     group = Group(cls, digest_entries=1000)
     for replica in group.replicas.values():
-        replica.log_time.start()
+        replica.timing.log_time.start()
     group.elect()
     group.rest()
     write(group, Caller(group, group.elect()), 70)

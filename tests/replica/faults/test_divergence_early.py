@@ -74,7 +74,7 @@ def test_slow_digest_lengthens_the_periodic_check_interval(soon: float) -> None:
     group.rest(2 * soon)
     known = marks(group)
     for replica in group.replicas.values():
-        check = replica.divergence_check
+        check = replica.checks.divergence_check
         check._last_digest_seconds = 5 * soon * MAX_DIGEST_TIME_SHARE
         check._schedule_next_check(check._interval_start_index)
     write(group, Caller(group, group.elect()), 1, "one more")

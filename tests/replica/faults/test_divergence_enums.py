@@ -92,7 +92,7 @@ def test_rolling_upgrade_halts_no_node_and_keeps_detecting_divergence(cls: type)
         group.upgrade(node)
         group.check_agreement()
         for replica in group.replicas.values():
-            replica.compaction.request_snapshot()
+            replica.snapshots.compaction.request_snapshot()
         index = group.elect().raft.log.applied
         group.until(lambda index=index: all(each.recorded_snapshot.index >= index for each in group.replicas.values()))
     follower = group.followers()[0]

@@ -65,7 +65,7 @@ class MixedGroup(Group):
 
     def check_snapshots_without_divergence(self) -> None:
         for replica in self.replicas.values():
-            replica.compaction.request_snapshot()
+            replica.snapshots.compaction.request_snapshot()
         self.until(lambda: all(each.recorded_snapshot.index for each in self.replicas.values()), seconds=2)
         assert not any(each.halted or each.status().divergence for each in self.replicas.values())
 

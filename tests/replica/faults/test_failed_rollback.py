@@ -47,7 +47,7 @@ class Bank:
 def funded() -> tuple[FragileGroup, Caller]:
     group = FragileGroup(machine=Bank)
     for replica in group.replicas.values():
-        replica.log_time.start()
+        replica.timing.log_time.start()
     group.rest(3)  # the members agree on the rules
     caller = Caller(group, group.elect())
     caller.run(group.elect(), "deposit", 10)

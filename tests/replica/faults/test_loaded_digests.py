@@ -107,7 +107,7 @@ def test_restarted_follower_is_not_rebuilt_and_still_records_snapshots(cls: type
     for _ in range(3):
         group.call("note")
         compare(group)
-    group[node].compaction.request_snapshot()
+    group[node].snapshots.compaction.request_snapshot()
     group.rest(1.0)
     compare(group)
     group.rest(1.0)
@@ -115,7 +115,7 @@ def test_restarted_follower_is_not_rebuilt_and_still_records_snapshots(cls: type
     assert not group[node].counters.rebuilt
     assert object_of(group[node]).notes == ["first"] * 5
     assert group[node].recorded_snapshot.index > recorded
-    divergences = [replica.divergence_check.divergence for replica in group.replicas.values()]
+    divergences = [replica.checks.divergence_check.divergence for replica in group.replicas.values()]
     assert all(each is None or each.over for each in divergences)
 
 

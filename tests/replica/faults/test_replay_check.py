@@ -78,7 +78,7 @@ class Site(Group):
     def snapshot(self, *nodes: NodeId) -> None:
         self.rest(1)
         for node in nodes or self.logs:
-            self[node].compaction.request_snapshot()
+            self[node].snapshots.compaction.request_snapshot()
         self.until(lambda: all(self.logs[node].snapshot().index for node in nodes or self.logs))
 
     def total(self) -> int:
@@ -247,10 +247,10 @@ def lead_with_new_versions(site: Site) -> NodeId:
 def test_new_leader_with_other_versions_makes_every_node_take_one_snapshot() -> None:
     site = Site()
     leader = site[lead_with_new_versions(site)]
-    command = leader.planned_snapshots._replay_check.last_command_index
+    command = leader.snapshots.planned._replay_check.last_command_index
     site.rest(3)
     assert all(log.snapshot().index >= command for log in site.logs.values())
-    assert leader.planned_snapshots.archive_goal(leader.raft.term - 1) == command
+    assert leader.snapshots.planned.archive_goal(leader.raft.term - 1) == command
     site.add(2)
     site.rest(40)
     assert [replica.counters.snapshots for replica in site.replicas.values()] == [1, 1, 1]
@@ -265,7 +265,7 @@ def test_restarted_node_still_knows_that_the_archive_may_need_its_snapshot() -> 
     site.rest(3)
     site.restart(NEW)
     for node, log in site.logs.items():
-        assert site[node].planned_snapshots.archive_goal(term - 1) == log.snapshot().index > 0
+        assert site[node].snapshots.planned.archive_goal(term - 1) == log.snapshot().index > 0
 
 
 def test_new_leader_with_the_same_versions_and_an_upgrade_after_a_snapshot_need_none() -> None:

@@ -47,7 +47,7 @@ class Site(Group):
 
     def start(self, node):
         super().start(node, deaths=CrashMarker(self.markers.setdefault(node, CrashRecord())))
-        self[node].log_time.start()
+        self[node].timing.log_time.start()
 
     def call(self, method, *args):
         self.until(self.caller.submit(self.elect(), method, *args).__len__)

@@ -105,7 +105,7 @@ def with_logged_digest(cls: type, **shape: Any) -> Agreeing:
     group.call("note")
     group.rest()
     for replica in group.replicas.values():
-        replica.compaction.request_snapshot()
+        replica.snapshots.compaction.request_snapshot()
     group.rest(1.0)
     assert group.elect().recorded_snapshot.index
     group.call("note")

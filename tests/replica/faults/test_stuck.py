@@ -73,7 +73,7 @@ def test_poison_command_stays_skipped_after_restart_from_log_or_snapshot() -> No
     deaths = group.deaths
     for snapshot in (False, True):
         if snapshot:
-            group.replicas[1].compaction.request_snapshot()
+            group.replicas[1].snapshots.compaction.request_snapshot()
             group.until(lambda: group[1].status().snapshot > index)
         for node in (1, 2, 3):
             group.kill(node)
@@ -143,8 +143,8 @@ def test_unverified_old_snapshot_does_not_block_rebuilding_nodes_stuck_on_a_comm
     caller = Caller(group, group.elect())
     group.until(lambda: group.elect().raft.id == 2 or _transfer(group, 2))
     group.lose = lambda message: isinstance(message, StateDigest)
-    group[2].compaction.request_snapshot()
-    group.until(lambda: group[2].compaction.unverified_snapshot_index)
+    group[2].snapshots.compaction.request_snapshot()
+    group.until(lambda: group[2].snapshots.compaction.unverified_snapshot_index)
     caller.submit(group[2], "put", POISON, 2)
     group.until(lambda: all(group[node].stuck is not None for node in (1, 3)))
     group.until(group.all_equal)
@@ -186,7 +186,7 @@ def test_replicated_clock_resumes_from_the_timestamp_of_a_skipped_poison_command
     assert not any(replica.machine.sessions.time > 1e12 + 20_000 for replica in group.replicas.values())
     group.repair(Repair(group[1].stuck.index, skipped=(0, 0)))  # type: ignore[union-attr]
     leader = group.elect()
-    assert leader.log_time.read(group.now) >= leader.machine.sessions.time > 1e12 + 20_000
+    assert leader.timing.log_time.read(group.now) >= leader.machine.sessions.time > 1e12 + 20_000
 
 
 def test_requests_to_hold_or_retry_a_poison_command_are_rejected_when_no_node_is_stuck() -> None:

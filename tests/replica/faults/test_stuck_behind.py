@@ -21,7 +21,7 @@ def stuck_on_two_entries() -> tuple[FragileGroup, int]:
     caller.run(group.elect(1, 2), "put", POISON, 1)
     group.until(lambda: group[3].stuck)
     for node in (1, 2):
-        group[node].compaction.request_snapshot()
+        group[node].snapshots.compaction.request_snapshot()
     group.rest(2.0)
     group.healthy = {3}
     for node in (1, 2, 3):
@@ -33,7 +33,7 @@ def stuck_on_two_entries() -> tuple[FragileGroup, int]:
     group.cut = set()
     group.rest(5.0)
     for replica in group.replicas.values():
-        replica.snapshot_sender.stop_all()  # any that began before the leader was stuck
+        replica.snapshots.sender.stop_all()  # any that began before the leader was stuck
     stuck = group[1].stuck
     assert stuck is not None
     return group, stuck.index

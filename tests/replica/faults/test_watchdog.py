@@ -354,7 +354,7 @@ def test_planted_bug_timing_an_event_loop_iteration_before_its_work_is_done_is_c
 
     def mutant(self: Replica, now: float) -> None:
         self._turn_clock.turn_start = max(self._turn_clock.turn_start, now)
-        self._stall_monitor.end_turn(was_leader=self._was_leader)
+        self.writes.stall_monitor.end_turn(was_leader=self._was_leader)
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(StallMonitor, "end_turn", lambda self, was_leader: None)
             turn(self, now)

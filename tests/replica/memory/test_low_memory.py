@@ -70,7 +70,7 @@ class Cramped(Group):
             store = self.snapshots[node] = FileSnapshotStore(tempfile.mkdtemp())  # type: ignore[assignment]
             store.crash = store.discard_partial
         super().start(node, digester=StateReader(), **more)
-        self.replicas[node].compaction._snapshotter = ForkSnapshotter(store)
+        self.replicas[node].snapshots.compaction._snapshotter = ForkSnapshotter(store)
 
     def step(self, seconds: float = 0.01) -> None:
         if gate.is_set():  # simulated time must not outrun the threads
@@ -107,7 +107,7 @@ def test_leader_paused_for_a_snapshot_keeps_committing_but_applies_nothing() -> 
     caller, leader = write(group, 3), group.elect()
     term, index = leader.raft.term, leader.raft.log.applied
     gate.clear()
-    leader.compaction.request_snapshot()
+    leader.snapshots.compaction.request_snapshot()
     group.until(lambda: leader.apply_pause.readers)
     queries = [ask(leader, "get", reads=reads, max_age=60) for reads in Consistency]
     group.rest()
@@ -184,7 +184,7 @@ def test_snapshot_whose_fork_aborted_is_retried_automatically(monkeypatch: pytes
         raise RetryWithoutFork
 
     vars(saver)["poll"] = give_up
-    leader.compaction.request_snapshot()
+    leader.snapshots.compaction.request_snapshot()
     group.until(lambda: leader.status().snapshot)
 
 
@@ -194,7 +194,7 @@ def test_leader_transfers_leadership_before_retrying_a_hung_snapshot_even_of_sma
     monkeypatch.setattr(snapshotter, "state_bytes", lambda: 0)
     group = Cramped(Tally, snapshot_entries=30)
     first: Any = group.elect()
-    first.compaction._snapshotter._reader.skips_next_fork = True
+    first.snapshots.compaction._snapshotter._reader.skips_next_fork = True
     assert_hands_over_before_it_pauses(group)
 
 
@@ -204,12 +204,12 @@ def test_search_for_the_cause_of_a_state_divergence_is_skipped_when_memory_is_lo
     group = Cramped(Tally, digest_entries=5)
     caller = write(group, 1)
     wrong = group.followers()[0]
-    wrong.divergence_check._on_divergence = evidence.append
+    wrong.checks.divergence_check._on_divergence = evidence.append
     wrong.machine.machine._object.count += 100
     for _ in range(6):
         caller.run(group.elect(), "add")
-    group.until(lambda: wrong.divergence_check.divergence)
-    assert "not enough free memory" in str(wrong.divergence_check.divergence)
+    group.until(lambda: wrong.checks.divergence_check.divergence)
+    assert "not enough free memory" in str(wrong.checks.divergence_check.divergence)
     assert not evidence
 
 
@@ -236,10 +236,10 @@ def test_the_old_state_is_freed_before_a_large_snapshot_is_loaded(monkeypatch: p
     group = Group(Holder)
     write(group, 1)
     leader: Replica = group.elect()
-    leader.compaction.request_snapshot()
+    leader.snapshots.compaction.request_snapshot()
     group.until(lambda: leader.status().snapshot)
     monkeypatch.setattr(Witnessed, "previous", weakref.ref(leader.machine.machine._object.part))
-    leader.compaction.load(leader.recorded_snapshot)
+    leader.snapshots.compaction.load(leader.recorded_snapshot)
     assert not leader.machine.machine._object.part.overlapped
 
 

@@ -35,7 +35,7 @@ def votes(group: Group, replica: Replica, place: str, name: str) -> Any:
 def group() -> Group:
     group = Group(Votes, digest_entries=1000)
     for replica in group.replicas.values():
-        replica.log_time.start()
+        replica.timing.log_time.start()
     caller = Caller(group, group.elect())
     for _ in range(3):
         caller.run(group.elect(), "vote", "here", "ann")
@@ -78,5 +78,5 @@ def test_divergence_makes_commands_of_the_queries_that_were_not_checked(
     assert votes(group, leader, "here", "bob") == 0  # deep inside, and the first calls were good
     compare(group)
     group.until(lambda: rebuilt(group) == 1 and healthy(group) and writers(group) == {("votes_for",)})
-    leader.divergence_check.record_cause("no command was found")
+    leader.checks.divergence_check.record_cause("no command was found")
     assert str(leader.status().divergence).endswith("these now run as commands: votes_for")

@@ -48,7 +48,7 @@ def test_forked_queries_draw_different_numbers() -> None:
 @pytest.mark.parametrize("slow", ["", "advance"])
 def test_query_that_writes_runs_as_a_command(slow: str) -> None:
     with forking(Reader, slow=slow) as (group, reader):
-        group.do(group.replica.log_time.start)
+        group.do(group.replica.timing.log_time.start)
         assert [reader.advance() for _ in range(3)] == [1, 2, 3]
 
 
@@ -72,5 +72,5 @@ def test_time_advances_in_queries_and_survives_a_restart(voters: tuple[int, ...]
         for node in voters:
             group.kill(node)
             group.start(node)
-            group[node].log_time.start()
+            group[node].timing.log_time.start()
         group.elect()

@@ -88,7 +88,7 @@ class Reports:
 def forking(machine: type, slow: str = "") -> Iterator[tuple[Solo, Any]]:
     """Start a node that forks, and that has found the method ``slow`` to be slow."""
     with solo(machine) as group, group.connect() as handle:
-        runner = group.replica.query_runner
+        runner = group.replica.reads.query_runner
         runner._may_fork, runner._standby.time_limit = True, WAIT_TIMEOUT / 10
         runner._slow_methods.update(slow.split())
         try:
@@ -127,7 +127,7 @@ def test_large_reply_arrives_in_chunks_from_one_consistent_state(
         assert dict(kv.scan() if method == "scan" else kv.get_many(list(ITEMS))) == ITEMS
         assert len(sizes) > 5
         assert max(sizes) == query_runner.REPLY_CHUNK_BYTES
-        assert not group.do(lambda: group.replica.query_runner.deferred_queries)
+        assert not group.do(lambda: group.replica.reads.query_runner.deferred_queries)
 
 
 def test_node_returns_the_memory_of_a_refused_reply(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -214,7 +214,7 @@ def test_reply_size_limit_applies_to_each_query_not_to_the_whole_request(
     values = {f"key{number}": bytes([number]) * 1_000 for number in range(40)}
     with forking(rayraft.KeyValue) as (group, kv):
         kv.put_many(values)
-        jobs, sizes = group.replica.query_runner.deferred_queries.values(), list[int]()
+        jobs, sizes = group.replica.reads.query_runner.deferred_queries.values(), list[int]()
         change_between_pieces(
             group, monkeypatch, lambda _: sizes.extend(job.reply_spool.size for job in jobs if job.reply_spool)
         )
@@ -251,7 +251,7 @@ def test_known_slow_query_blocks_neither_commands_nor_other_queries(tmp_path: Pa
     with forking(Reports, slow="when_open") as (group, reports):
         reports.add(3)
         slow = Thread(lambda: reports.when_open(str(tmp_path / "gate")))  # a caller's own commands wait for its query
-        until(lambda: group.do(lambda: group.replica.query_runner.deferred_queries))
+        until(lambda: group.do(lambda: group.replica.reads.query_runner.deferred_queries))
         reports.add(2)
         assert len(reports.all()) == 5
         assert "half_built" not in vars(group.object)
@@ -283,10 +283,10 @@ def test_forked_query_is_killed_when_its_client_stops_fetching(tmp_path: Path) -
         reports.when_open.remote(str(tmp_path / "never"))
         until(
             lambda: group.do(
-                lambda: [job for job in group.replica.query_runner.deferred_queries.values() if job.reply_spool]
+                lambda: [job for job in group.replica.reads.query_runner.deferred_queries.values() if job.reply_spool]
             )
         )
-        [job] = group.replica.query_runner.deferred_queries.values()
+        [job] = group.replica.reads.query_runner.deferred_queries.values()
         assert isinstance(job.reply_spool, Spool)
         copy = job.reply_spool.reader.worker
         assert copy is not None
@@ -413,15 +413,15 @@ def test_deferred_queries_over_the_concurrency_limit_are_queued(monkeypatch: pyt
     fetch(group, leader, first)
     group.rest(query_runner.FETCH_TIMEOUT_SECONDS / 2)
     second = scan_in_pieces(group, leader)
-    assert leader.query_runner.deferred_queries[second].reply_spool is None
+    assert leader.reads.query_runner.deferred_queries[second].reply_spool is None
     assert result_of(wait_for(ask(leader, "count"), group)) == 200
-    group.until(lambda: first not in leader.query_runner.deferred_queries)
+    group.until(lambda: first not in leader.reads.query_runner.deferred_queries)
     assert chunk_has_data(fetch(group, leader, second)[0])
 
 
 def test_query_is_deferred_when_the_event_loop_time_budget_is_spent() -> None:
     group, leader = filled()
-    vars(leader.query_runner).update(
+    vars(leader.reads.query_runner).update(
         _may_fork=True, _turn_start=leader._turn_clock.turn_start, _query_seconds_this_turn=WAIT_TIMEOUT
     )
     answers = ask(leader, "count")

@@ -74,7 +74,7 @@ class Stalled:
         self.group = Group(Shop)
         self.node = self.group.elect()
         self.caller = Caller(self.group, self.node)
-        vars(self.node.query_runner)["_can_fork"] = lambda job, **_: can_fork
+        vars(self.node.reads.query_runner)["_can_fork"] = lambda job, **_: can_fork
         self.tickets: list[bytes] = []
 
     def run(self, meanwhile: Callable[[], None], method: str = "quote") -> None:
@@ -90,7 +90,7 @@ class Stalled:
             GATE.set()
             call.join(WAIT_TIMEOUT)
 
-        runner = self.node.query_runner
+        runner = self.node.reads.query_runner
         runner.run_event_loop, runner._standby.time_limit = run_event_loop, 0.01
         queries = encode_queries(pack_calls([encode_call(method, ("far",), {})]), Consistency.STALE, WAIT_TIMEOUT)
         self.node.query(with_chunked_reply_flags(queries), self.tickets.append)

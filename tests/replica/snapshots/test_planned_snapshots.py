@@ -72,13 +72,13 @@ def test_halted_node_takes_no_snapshot() -> None:
     group = Idling()
     group.snapshots_after("add", 1)
     halted, group.lose = group.followers()[0], no_snapshots
-    halted.compaction.request_snapshot()
+    halted.snapshots.compaction.request_snapshot()
     halted.halt(HaltReason.DIVERGED, halted.raft.log.applied)
     assert not halted.status().saving
-    halted.compaction.request_snapshot()
+    halted.snapshots.compaction.request_snapshot()
     assert not halted.status().saving
     group.snapshots_after(None, 6)
-    assert halted.recorded_snapshot.index == halted.compaction.unverified_snapshot_index == 0
+    assert halted.recorded_snapshot.index == halted.snapshots.compaction.unverified_snapshot_index == 0
 
 
 def test_idle_snapshots_can_be_disabled() -> None:

@@ -62,7 +62,7 @@ class Frontier:
 def take_snapshot(group: Agreeing) -> None:
     replica = group.elect()
     index = replica.raft.log.applied
-    replica.compaction.request_snapshot()
+    replica.snapshots.compaction.request_snapshot()
     group.until(lambda: replica.recorded_snapshot.index >= index)
 
 
@@ -97,7 +97,7 @@ def test_commands_during_a_save_wait_once_the_set_is_known(monkeypatch: pytest.M
     poll = snapshotter.poll
     endings: list[Any] = []
     monkeypatch.setattr(snapshotter, "poll", lambda: endings.pop()() if endings else None)
-    replica.compaction.request_snapshot()
+    replica.snapshots.compaction.request_snapshot()
     group.until(lambda: snapshotter.busy)
     assert group.call("take") == KEPT[0]
 
@@ -107,7 +107,7 @@ def test_commands_during_a_save_wait_once_the_set_is_known(monkeypatch: pytest.M
     answers = group.caller.submit(replica, "take")
     group.rest()
     assert not answers
-    assert replica.planned_snapshots.is_awaited
+    assert replica.snapshots.planned.is_awaited
 
     endings.append(poll)
     group.until(lambda: answers)
@@ -143,7 +143,7 @@ def test_pop_is_stored_as_soon_as_the_group_has_grown() -> None:
 
 def test_timer_fires_once_after_a_reload() -> None:
     group = Agreeing(Frontier, voters=(1,))
-    group.elect().log_time.start()
+    group.elect().timing.log_time.start()
     group.call("fill")
     group.call("note_later")
     take_snapshot(group)

@@ -186,7 +186,7 @@ def harness() -> Iterator[Harness]:
         patch.setattr(workflow_runtime.backend, "restore_workers", lambda _: None)
         patch.setattr(suspension, "SUSPEND_AFTER_SECONDS", 0.0)
         patch.setattr(suspension, "REPLAY_STEPS_PER_SECOND", 1e9)
-        bank.do(bank.replica.log_time.start)  # announces the rules that allow idempotency keys
+        bank.do(bank.replica.timing.log_time.start)  # announces the rules that allow idempotency keys
         try:
             yield Harness(group, bank, Faults(patch))
         finally:

@@ -105,7 +105,7 @@ class ArchivedNode(Node):
             deployment.rules.on_deleted,
         )
         self._writer = ArchiveWriter(
-            replica.archiving,
+            replica.writes.archiving,
             partial(MemorySnapshotStore.read, self.snapshots),
             INITIAL_CLASS,
             lambda url: connection,
@@ -114,7 +114,7 @@ class ArchivedNode(Node):
             deployment.tuning,
             self._tasks.append,
         )
-        replica.archiving.wake_writer, replica.archiving.launch = self._wake_writer, group.launch
+        replica.writes.archiving.wake_writer, replica.writes.archiving.launch = self._wake_writer, group.launch
 
     def observe_clock(self) -> None:
         assert self.raft is not None

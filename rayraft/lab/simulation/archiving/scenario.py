@@ -477,7 +477,7 @@ class ArchivedDeployment(Deployment):
         self.scheduler.run_until(self.scheduler.now + 2.0)
         leader = group.serving_leader
         if leader is not None and leader.replica is not None and len(group.invariants.leader_by_term) == leaders:
-            status = leader.replica.archiving.status()
+            status = leader.replica.writes.archiving.status()
             if status is None or status.lag < 1.0 or not status.error:
                 raise self._fail(LOSS_WINDOW, f"the status does not show a lag of 2 s: {status}")
         self.store.heal()
@@ -508,7 +508,7 @@ class ArchivedDeployment(Deployment):
 
         def error() -> str:
             leader = group.serving_leader
-            status = leader and leader.replica and leader.replica.archiving.status()
+            status = leader and leader.replica and leader.replica.writes.archiving.status()
             return status.error if status else ""
 
         self.store.part_delay, self.store.denies_deletes = 2.0, True
