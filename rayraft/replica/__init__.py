@@ -1,8 +1,8 @@
 """One node of a Raft group, independent of Ray, threads and the system clock.
 
-Start with `replica.py`, which connects Raft to storage and the state machine. `proposing.py`, `admission.py` and
-`applying.py` are the write path, `queries/read_path.py` is the read path, and `snapshots/compaction.py` takes
-snapshots.
+Start with `replica.py`, which connects Raft to storage and the state machine. `parts.py` lists and builds all other
+components. `proposing.py`, `admission.py` and `applying.py` are the write path, `queries/read_path.py` is the read
+path, and `snapshots/compaction.py` takes snapshots.
 """
 
 from typing import TYPE_CHECKING
