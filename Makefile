@@ -12,7 +12,8 @@ STAMP := $(VENV)/.installed
 .PHONY: test test-long test-cluster test-shared-ray test-own-ray test-seeds test-slow
 .PHONY: test-simulated test-other-long second-lane spare-lane
 .PHONY: test-range test-extras test-next test-without-ray
-.PHONY: soak soak-seeds soak-machines soak-slurm soak-chaos soak-bench
+.PHONY: test-release release-ray-lanes release-small-rays release-spare-lane
+.PHONY: release-own-ray release-machines release-chaos release-bench release-long soak soak-chaos soak-seeds
 # For `make chaos`: the duration, and the seed of the fault schedule (default: random).
 MINUTES ?= 5
 SEED ?=
@@ -22,8 +23,11 @@ WORKERS ?= $(shell nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
 CHECKSUM = $(firstword $(shell { test -e .git && git rev-parse HEAD \
 	|| find rayraft tests -name '*.py' | LC_ALL=C sort | xargs cat; } | cksum))
 FROM ?= $(CHECKSUM)
-# For `make soak`: the first seed, which is new in every run unless SEED is set.
-SOAK_SEED := $(or $(SEED),$(shell date +%s))
+# For `make soak`: the time limit, and the first seed, which is new in every run unless SEED is set.
+SOAK_MINUTES ?= 30
+STARTED := $(shell date +%s)
+SOAK_SEED := $(or $(SEED),$(STARTED))
+SOAK_UNTIL := $(shell echo $$(($(STARTED) + 60 * $(SOAK_MINUTES))))
 # Compiling the modules of all packages would double the time.
 PIP_INSTALL = $(BIN)/python -m pip install --quiet --no-compile --disable-pip-version-check
 PYTEST = $(BIN)/python -m pytest $(PYTEST_FLAGS)
@@ -35,10 +39,19 @@ SMOKE_TESTS = \
 	tests/ray/sharding/test_sharding.py::test_custom_class_can_be_sharded_and_upgraded \
 	tests/workflows/on_ray/test_flows.py::test_remote_steps_behave_as_ray_tasks \
 	'tests/releases/test_cluster.py::test_group_stored_by_an_older_release_starts[4e3924d/desk]'
-CLUSTER_TESTS = $(PYTEST) -m cluster $(addprefix --deselect=,$(SMOKE_TESTS)) --durations=20
-LONG_TESTS = $(PYTEST) -m 'long and not cluster' $(PARALLEL) --durations=10
+QUICK_TESTS = $(PYTEST) -m 'not long and not cluster' $(PARALLEL)
+CLUSTER_TESTS = $(PYTEST) -m 'cluster and not release' $(addprefix --deselect=,$(SMOKE_TESTS))
+LONG_TESTS = $(PYTEST) -m 'long and not cluster and not release' $(PARALLEL)
 # Their clocks are simulated, so they pass however little of a core they get.
 SIMULATED_TESTS = tests/lab/simulation tests/model
+# Each starts a cluster of several machines, which would starve a second Ray on two cores.
+MACHINE_TESTS = tests/emulated tests/slurm tests/lab/chaos/test_wrong_disks.py
+# Their subjects depend on the interpreter: its bytecode, frames, object layout, pickles or imports.
+INTERPRETER_TESTS = tests/formats tests/util tests/test_lazy_imports.py \
+	$(addprefix tests/machine/,ambient code hashing pickling sharding/test_isolation.py) \
+	tests/replica/snapshots/test_set_order.py tests/workflows/values
+# Collecting all files takes half a minute, so a step gets only those that can have its marker.
+files_marked = $(shell grep -rlE --include='test_*.py' 'mark\.$(1)\b' tests | LC_ALL=C sort)
 NEXT = --no-print-directory VENV=.venv-next PYTHON=$(NEXT_PYTHON)
 TINY_BENCH = $(BIN)/rayraft bench --seconds 0.2 --records 1000 --commands 20 --batch 20 --outstanding 64 \
 	--callers 4 --caller-processes 2
@@ -75,9 +88,9 @@ $(STAMP)-%: pyproject.toml
 demo: $(STAMP)-plot
 	$(BIN)/rayraft demo
 
-# `test`, `test-long` and `test-cluster` divide all tests among themselves.
+# `test`, `test-long`, `test-cluster` and `test-release` divide all tests among themselves.
 test: $(STAMP)-test
-	$(PYTEST) -m 'not long and not cluster' $(PARALLEL)
+	$(QUICK_TESTS)
 	@$(PYTEST) $(SMOKE_TESTS)
 
 test-long: install-applications
@@ -111,40 +124,45 @@ test-shared-ray: install-applications
 	@$(CLUSTER_TESTS) -k on_shared_ray
 
 test-own-ray: install-applications
-	@$(CLUSTER_TESTS) -k 'not on_shared_ray'
+	@$(CLUSTER_TESTS) -k 'not on_shared_ray' $(call files_marked,cluster)
 
-# The quick tests and the release samples on the next Python. Those that import Ray or rocksdict are skipped.
+# What depends on the interpreter, and the release samples, on the next Python. Tests that import Ray or rocksdict are skipped.
 test-next:
 	$(MAKE) $(NEXT) test-without-ray
 
 test-without-ray: $(STAMP)-without-ray
-	$(PYTEST) -m 'not long and not cluster' $(PARALLEL) -rfE --ignore=tests/releases
+	$(QUICK_TESTS) -rfE $(INTERPRETER_TESTS)
 	$(PYTEST) -m 'not cluster' -n $(WORKERS) -rfE tests/releases
 
 test-seeds: $(STAMP)
 	@echo 'To repeat this run: make test-seeds FROM=$(FROM)'
 	$(BIN)/rayraft simulate --from $(FROM) --seeds 100 --seconds 10
 
-soak:
-	@echo 'To repeat this run: make soak SEED=$(SOAK_SEED)'
-	@$(MAKE) --keep-going --no-print-directory \
-		soak-seeds soak-machines soak-slurm soak-chaos soak-bench spec SEED=$(SOAK_SEED)
+# What CI has no time for. It has no fresh seeds, so a failure is a regression.
+test-release: install-applications
+	@$(MAKE) --jobs=3 --keep-going --output-sync --no-print-directory release-ray-lanes release-spare-lane
 
-# One test runs hundreds of seeds, which takes longer than the usual limit for a hang.
-soak-seeds: $(STAMP)
-	$(PYTEST) --soak $(SOAK_SEED) -m 'not soak' $(PARALLEL) --timeout=3600 --durations=10
+release-ray-lanes:
+	+@$(call in_turn,$(MAKE),release-machines release-chaos release-small-rays)
 
-# One test at a time, because each runs a cluster of several machines.
-soak-machines: $(STAMP)
-	$(PYTEST) --soak $(SOAK_SEED) -m soak --ignore=tests/slurm --durations=10
+release-small-rays: release-own-ray release-bench
 
-soak-slurm: $(STAMP)
-	$(PYTEST) --soak $(SOAK_SEED) -m soak tests/slurm --durations=10
+release-spare-lane:
+	+@$(call in_turn,nice -n 15 $(MAKE),release-long spec)
 
-soak-chaos: $(STAMP)
-	$(BIN)/rayraft chaos --mixed --minutes 5 --seed $(SOAK_SEED)
+release-machines: install-applications
+	$(PYTEST) -m 'release and cluster' $(MACHINE_TESTS)
 
-soak-bench: $(STAMP)
+release-own-ray: install-applications
+	@$(PYTEST) -m 'release and cluster' $(filter-out $(addsuffix %,$(MACHINE_TESTS)),$(call files_marked,release))
+
+release-long: install-applications
+	@$(PYTEST) -m 'release and not cluster' --timeout=3600 $(call files_marked,release)
+
+release-chaos: $(STAMP)
+	$(BIN)/rayraft chaos --mixed --minutes 3 --seed 18
+
+release-bench: $(STAMP)
 	$(TINY_BENCH) --nodes 1 --only open-loop,breakdown,value-size,group-size,links,memory,idle,imports,tls \
 		--offered 0.5 --value-sizes 1024 --group-sizes 1,3 --memory-commands 80 --shards 2
 	$(TINY_BENCH) --nodes 1 --only snapshots,growth,large-calls,sharding,reshard \
@@ -153,6 +171,23 @@ soak-bench: $(STAMP)
 	$(TINY_BENCH) --only recovery,archive,coordination,workflows,disk \
 		--kills 1 --recovery-commands 100 --archive-gb 0.001 --archive-records 100 --runs 5 --disk-gb 0.002
 	$(BIN)/rayraft bench --only network,locality --machines 4 --delay-ms 5 --seconds 0.3 --records 1000
+
+# A search on fresh seeds. A chaos run gets a sixth of the time, and the generated tests the rest.
+soak:
+	@echo 'To repeat this run: make soak SEED=$(SOAK_SEED)'
+	@$(MAKE) --keep-going --no-print-directory soak-chaos soak-seeds SEED=$(SOAK_SEED) SOAK_UNTIL=$(SOAK_UNTIL)
+
+soak-chaos: $(STAMP)
+	$(BIN)/rayraft chaos --mixed --minutes $$((($(SOAK_MINUTES) + 5) / 6)) --seed $(SOAK_SEED)
+
+# It ends at the first round that finds something. No test uses over 10,000 seeds in a round, but hundreds of them take
+# longer than the usual limit for a hang.
+soak-seeds: $(STAMP)
+	@seed=$(SOAK_SEED); while [ $$(date +%s) -lt $(SOAK_UNTIL) ]; do \
+		echo "To repeat this round: make soak-seeds SEED=$$seed"; \
+		$(PYTEST) --soak $$seed --soak-until $(SOAK_UNTIL) $(PARALLEL) --timeout=3600 -rfE || exit; \
+		seed=$$((seed + 10000)); \
+	done
 
 # The lower bounds in pyproject.toml, from the list named $(1) to the one named $(2), as pins.
 lower_bounds = $(shell sed -n '/^$(1) = /,/^$(2) = /p' pyproject.toml \
@@ -204,4 +239,4 @@ format: $(STAMP)
 	$(BIN)/ruff check --fix .
 
 clean:
-	rm -rf .venv .venv-next .venv-oldest demo-out bench-out chaos-out site .pytest_cache .mypy_cache .ruff_cache
+	rm -rf .venv .venv-next .venv-oldest demo-out bench-out chaos-out ci-timings.tsv site .pytest_cache .mypy_cache .ruff_cache

@@ -8,10 +8,13 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis.stateful import RuleBasedStateMachine, run_state_machine_as_test
 from hypothesis.strategies import SearchStrategy
 
+from tests.soak import stop_at_time_limit
+
 
 def run_each[T](run: Callable[[int], T], seeds: Iterable[int]) -> list[T]:
     results = []
     for seed in seeds:
+        stop_at_time_limit()
         try:
             results.append(run(seed))
         except BaseException:

@@ -1,14 +1,18 @@
-"""A pytest plugin that lets `make soak` run the generated tests on fresh seeds, and the tests that CI has no time for.
+"""A pytest plugin that lets `make soak` run the generated tests on fresh seeds until a time limit.
 
 A test that generates its input asks the `seeds` fixture for a range. It normally gets a short, fixed one, so that its
-outcome never depends on chance. With `--soak FIRST`, it gets a longer range that begins at FIRST.
-
-A test with the `soak` marker runs only with `--soak`. That option deselects the tests that are of neither kind.
+outcome never depends on chance. With `--soak FIRST`, it gets a longer range that begins at FIRST, and other tests are
+deselected. FIRST also chooses the order of the files, so that the time limit does not always cut off the same ones.
 """
 
+import math
+import random
+import time
 from dataclasses import dataclass
 
 import pytest
+
+_time_limit = math.inf  # in Unix time
 
 
 @dataclass(frozen=True)
@@ -24,23 +28,35 @@ class Seeds:
         return sorted({*range(count), *self(count, soak=soak)})
 
 
+def stop_at_time_limit() -> None:
+    """Skip the rest of the test if the soak's time is up. A test that runs for minutes calls this between its seeds."""
+    if time.time() >= _time_limit:
+        pytest.skip("the soak has reached its time limit")
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption(
-        "--soak", type=int, metavar="FIRST", help="Run only the soak tests, and the generated ones on seeds from FIRST."
-    )
+    parser.addoption("--soak", type=int, metavar="FIRST", help="Run only the generated tests, on seeds from FIRST.")
+    parser.addoption("--soak-until", type=float, default=math.inf, metavar="TIME", help="Stop at this Unix time.")
 
 
-def _is_selected(item: pytest.Item, in_soak: bool) -> bool:
-    if item.get_closest_marker("soak"):
-        return in_soak
-    return not in_soak or "seeds" in getattr(item, "fixturenames", ())
+def pytest_configure(config: pytest.Config) -> None:
+    global _time_limit
+    _time_limit = config.getoption("--soak-until")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    in_soak = config.getoption("--soak") is not None
-    others = {item for item in items if not _is_selected(item, in_soak)}
+    first = config.getoption("--soak")
+    if first is None:
+        return
+    others = {item for item in items if "seeds" not in getattr(item, "fixturenames", ())}
     config.hook.pytest_deselected(items=[*others])
     items[:] = [item for item in items if item not in others]
+    items.sort(key=lambda item: random.Random(f"{first} {item.location[0]}").random())
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup() -> None:
+    stop_at_time_limit()
 
 
 @pytest.fixture(scope="session")

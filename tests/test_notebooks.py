@@ -26,6 +26,7 @@ def test_notebooks_are_stored_with_output_and_without_errors() -> None:
 
 
 @pytest.mark.cluster
+@pytest.mark.release
 def test_client_notebook_runs_from_top_to_bottom(monkeypatch: pytest.MonkeyPatch) -> None:
     nbformat, nbclient = pytest.importorskip("nbformat"), pytest.importorskip("nbclient")
     pytest.importorskip("ipykernel")

@@ -10,6 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from tests import soak
+from tests.seeded import run_each
+
 ROOT = Path(__file__).parent.parent
 needs_tools = pytest.mark.skipif(not (shutil.which("make") and shutil.which("git")), reason="needs make and git")
 
@@ -58,10 +61,31 @@ def test_soak_runs_only_generated_tests_on_other_seeds(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_test_with_the_soak_marker_runs_only_in_a_soak(tmp_path: Path) -> None:
-    source = "@pytest.mark.soak\ndef test_slow(): pass\ndef test_other(): pass"
-    assert re.findall(r"::(\w+) PASSED", run_pytest(tmp_path, source, "-v").stdout) == ["test_other"]
-    assert re.findall(r"::(\w+) PASSED", run_pytest(tmp_path, source, "-v", "--soak", "0").stdout) == ["test_slow"]
+def test_soak_stops_at_its_time_limit_without_failing(tmp_path: Path) -> None:
+    source = "def test_generated(seeds): assert False"
+    late = run_pytest(tmp_path, source, "--soak", "0", "--soak-until", "0")
+    assert (late.returncode, "1 skipped" in late.stdout) == (0, True)
+    assert run_pytest(tmp_path, source, "--soak", "0", "--soak-until", "inf").returncode == 1
+
+
+def test_generated_test_stops_between_its_seeds_at_the_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    ran = []
+
+    def use_up_the_time(seed: int) -> None:
+        ran.append(seed)
+        monkeypatch.setattr(soak, "_time_limit", 0.0)
+
+    with pytest.raises(pytest.skip.Exception):
+        run_each(use_up_the_time, range(3))
+    assert ran == [0]
+
+
+@pytest.mark.long
+def test_timings_have_one_line_per_test(tmp_path: Path) -> None:
+    source = "def test_a(subtests):\n    with subtests.test('part'): pass\ndef test_b(): assert False"
+    run_pytest(tmp_path, source, "-p", "tests.timings", "--timings=timings.tsv")
+    lines = (tmp_path / "timings.tsv").read_text().splitlines()
+    assert [re.sub(r"^\d+\.\d+\t", "", line) for line in lines] == ["test_sample.py::test_a", "test_sample.py::test_b"]
 
 
 def run(directory: Path, *command: str) -> str:
@@ -122,17 +146,42 @@ def test_range_pins_every_lower_bound_that_a_user_can_meet(checkout: Path) -> No
     assert {"ray", "redis", "ipykernel"} <= dict(pins).keys()
 
 
-@pytest.mark.long
-@needs_tools
-@pytest.mark.parametrize("failing", ["no step", "-k on_shared_ray", "not on_shared_ray", "--ignore", "3600", "--seeds"])
-def test_slow_tests_run_every_step_once_and_fail_if_any_does(failing: str, checkout: Path) -> None:
+def run_steps(checkout: Path, target: str, failing: str | None) -> list[str]:
+    """Make the target with programs that only record their arguments, and fail if these contain ``failing``."""
     (programs := checkout / ".venv/bin").mkdir(parents=True)
     for name in ("python", "rayraft"):
         (programs / name).write_text(f'#!/bin/sh\necho "$*" >>steps\ncase "$*" in *"{failing}"*) exit 1; esac\n')
         (programs / name).chmod(0o755)
     for stamp in (".installed", ".installed-applications"):
         (checkout / ".venv" / stamp).touch()
-    with nullcontext() if failing == "no step" else pytest.raises(subprocess.CalledProcessError):
-        run(checkout, "make", "test-slow")
-    steps = (checkout / "steps").read_text().splitlines()
+    with nullcontext() if failing is None else pytest.raises(subprocess.CalledProcessError):
+        run(checkout, "make", target)
+    return (checkout / "steps").read_text().splitlines()
+
+
+@pytest.mark.long
+@needs_tools
+@pytest.mark.parametrize("failing", [None, "-k on_shared_ray", "not on_shared_ray", "--ignore", "3600", "--seeds"])
+def test_slow_tests_run_every_step_once_and_fail_if_any_does(failing: str | None, checkout: Path) -> None:
+    steps = run_steps(checkout, "test-slow", failing)
     assert len(steps) == len(set(steps)) == 5
+
+
+@pytest.mark.long
+@needs_tools
+@pytest.mark.parametrize("failing", [None, "tests/slurm", "chaos --mixed", "test_own.py", "--machines", "3600", "tlc"])
+def test_release_tests_run_every_step_once_and_fail_if_any_does(failing: str | None, checkout: Path) -> None:
+    for name in ("test_own.py", "slurm/test_jobs.py"):
+        (checkout / "tests" / name).parent.mkdir(exist_ok=True)
+        (checkout / "tests" / name).write_text("pytestmark = pytest.mark.release\n")
+    steps = run_steps(checkout, "test-release", failing)
+    assert len(steps) == len(set(steps)) == 10
+    on_ray = [step.partition("release and cluster ")[2] for step in steps if "release and cluster" in step]
+    assert [("tests/slurm" in files, "test_own.py" in files) for files in on_ray] == [(True, False), (False, True)]
+
+
+@pytest.mark.long
+@needs_tools
+def test_soak_searches_after_a_failed_chaos_run_and_ends_at_its_first_finding(checkout: Path) -> None:
+    chaos, search = run_steps(checkout, "soak", " ")
+    assert re.findall(r"--seed (\d+)", chaos) == re.findall(r"--soak (\d+)", search) != []

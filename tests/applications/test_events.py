@@ -86,10 +86,12 @@ class Program:
         assert results.stat().st_size
 
 
+@pytest.mark.release
 def test_answers_survive_every_event(tmp_path: Path, subtests: pytest.Subtests) -> None:
     Program([*APPLICATIONS], tmp_path, subtests).run("lifecycle")
 
 
+@pytest.mark.release
 def test_a_package_upgrade_keeps_the_answers_after_a_shutdown_and_is_refused_after_a_kill(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, subtests: pytest.Subtests
 ) -> None:

@@ -188,6 +188,7 @@ def test_interrupted_shutdown_is_finished_when_the_session_ends(
 
 
 @pytest.mark.cluster
+@pytest.mark.release
 def test_killed_driver_leaves_nothing_of_its_own_ray(tmp_path: Path) -> None:
     short = os.environ.get("RAY_TMPDIR", "/tmp")  # socket paths are limited in length
     options = json.dumps({"nodes": 1})

@@ -22,7 +22,7 @@ from tests.client.support import STORES, Store
 from tests.lab.simulation import mutations as known
 from tests.planted import Plant, caught_by
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.release]
 
 WAIT_TIMEOUT = 0.5  # a planted bug may show as a call without an answer
 

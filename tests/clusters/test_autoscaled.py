@@ -17,6 +17,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("light_ray")]
 PLACEMENT = rayraft.Placement(label=NODE_ID_LABEL, where=WORKERS)
 
 
+@pytest.mark.release
 def test_autoscaler_adds_a_machine_that_matches_the_placement(tmp_path: Path) -> None:
     alone(grow, tmp_path)
 

@@ -22,6 +22,14 @@ def defined_functions(path: Path) -> set[str]:
     return {node.name for node in body if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)}
 
 
+def runs_in_ci(path: Path, name: str) -> bool:
+    """Return whether neither the test nor its file has the `release` marker."""
+    body = ast.parse(path.read_text()).body
+    of_file = [node for node in body if ast.unparse(node).startswith("pytestmark")]
+    of_test = [mark for node in body if getattr(node, "name", "") == name for mark in node.decorator_list]
+    return not any("mark.release" in ast.unparse(marks) for marks in [*of_file, *of_test])
+
+
 def broken_citations(text: str) -> list[str]:
     """Return each code span that refers to a test and is malformed or names no existing one."""
     spans = [span for span in re.findall(r"`[^`]+`", text) if "::" in span or span.startswith("`tests/")]
@@ -36,10 +44,26 @@ def test_every_cited_test_exists() -> None:
     assert not broken_citations(prose(PAGE).split("## What checks each guarantee")[1])
 
 
-def test_every_promise_cites_a_test() -> None:
+def has_test_in_ci(row: str) -> bool:
+    return any(runs_in_ci(ROOT / path, name) for path, name in _CITATION.findall(row))
+
+
+@pytest.mark.long
+def test_every_promise_cites_a_test_that_ci_runs() -> None:
     promises = promise_rows(prose(PAGE))
     assert promises
-    assert not [row for row in promises if not _CITATION.search(row)]
+    assert not [row for row in promises if not has_test_in_ci(row)]
+
+
+@pytest.mark.parametrize(
+    "test",
+    [
+        "tests/lab/simulation/test_mutations.py::test_simulator_detects_each_planted_bug",
+        "tests/slurm/test_jobs.py::test_job_canceled_under_writes_resumes_on_other_hosts",
+    ],
+)
+def test_a_promise_with_only_a_release_test_is_detected(test: str) -> None:
+    assert not has_test_in_ci(f"| A promise | `{test}` |")
 
 
 def test_every_guarantees_table_with_a_test_column_starts_with_a_promise_column() -> None:

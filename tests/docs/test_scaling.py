@@ -36,6 +36,7 @@ LAYOUTS = [([1], 1), ([3], 3), ([5], 5), ([5, 5, 5], 5), ([5, 5, 5], 5)]
 RAY_VERSION = tuple(map(int, ray.__version__.split(".")[:2]))
 
 
+@pytest.mark.release
 def test_scaling_tutorial_keeps_its_data_while_growing_from_one_machine_to_shards(tmp_path: Path) -> None:
     with tempfile.TemporaryDirectory(prefix="rr-", ignore_cleanup_errors=True) as short:  # socket paths must be short
         alone(partial(follow_page, short), tmp_path)

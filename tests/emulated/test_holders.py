@@ -66,6 +66,7 @@ def scenes() -> dict[str, Any]:
     return {"start": start, "stop": stop, "hold": hold, "take": take}
 
 
+@pytest.mark.release
 def test_lock_passes_to_a_waiter_only_after_the_holder_dies_or_knows_it_lost_the_lock(group: Group) -> None:
     play, machines = scenes(), group.machines
     dead, cut = machines.shared / "dead", machines.shared / "cut"

@@ -17,7 +17,6 @@ from rayraft.lab.chaos.testbed.machines import Machines
 from tests.emulated.shared import PLAN, RAY
 from tests.emulated.support import CLIENTS, wait_for_commands
 from tests.light_ray import use_light_ray
-from tests.soak import Seeds
 
 
 def operate(*words: str, interrupt_at: str = "") -> tuple[int, str]:
@@ -38,8 +37,9 @@ def operate(*words: str, interrupt_at: str = "") -> tuple[int, str]:
 
 
 @pytest.mark.cluster
-def test_store_gains_nodes_and_shards_and_loses_them_again(monkeypatch: pytest.MonkeyPatch, seeds: Seeds) -> None:
-    nodes, shards = (3, 2) if seeds.first is None else (5, 3)  # fifteen replicas starve a second Ray on two cores
+@pytest.mark.release
+def test_store_gains_nodes_and_shards_and_loses_them_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    nodes, shards = 5, 3
     if reason := disks.why_not():
         pytest.skip(reason)
     use_light_ray(monkeypatch)

@@ -29,6 +29,7 @@ for name in ["synced", "lost"]:
 
 
 @pytest.mark.cluster
+@pytest.mark.release
 def test_group_survives_a_replaced_machine_and_a_crash_of_the_ray_head(group: Group) -> None:
     """Half of the clients connect through a gateway on the head's machine."""
     with group.one_driver():

@@ -270,7 +270,7 @@ class Fleet:
         self.wait_until_settled()
 
 
-@pytest.mark.soak
+@pytest.mark.release
 @pytest.mark.cluster
 def test_objects_survive_the_draining_and_termination_of_all_their_machines(monkeypatch: pytest.MonkeyPatch) -> None:
     use_light_ray(monkeypatch)

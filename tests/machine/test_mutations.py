@@ -18,7 +18,7 @@ from tests.machine.hashing import test_digest
 from tests.planted import Plant, caught_by
 from tests.stateful import run_machine
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.release]
 
 
 def check_session_table_model() -> None:

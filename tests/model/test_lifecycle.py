@@ -18,6 +18,7 @@ from rayraft.sharding.operations import ShardCommand
 from tests.model.case import CaseFailed
 from tests.model.lifecycle import Lifecycle
 from tests.model.programs import Client, Source
+from tests.seeded import run_each
 from tests.soak import Seeds
 
 Clients = Callable[[Source], Client]
@@ -48,7 +49,8 @@ def passed(seed: int, clients: Clients) -> Lifecycle:
 
 @pytest.mark.long
 def test_interrupted_operations_keep_the_answers_of_a_plain_instance(clients: Clients, seeds: Seeds) -> None:
-    events = sum((passed(seed, clients).events for seed in seeds.with_fixed(50, soak=200)), Counter[str]())
+    counts = run_each(lambda seed: passed(seed, clients).events, seeds.with_fixed(50, soak=200))
+    events = sum(counts, Counter[str]())
     assert events.keys() >= EXPECTED_EVENTS
 
 

@@ -8,6 +8,7 @@ import pytest
 
 from tests.model.case import Case
 from tests.model.programs import Client, Program
+from tests.seeded import run_each
 from tests.soak import Seeds
 
 Clients = Callable[[Program], Client]
@@ -39,7 +40,8 @@ def passed(seed: int, clients: Clients) -> Case:
 
 @pytest.mark.long
 def test_random_operation_sequences_match_the_model_and_cover_every_event_type(clients: Clients, seeds: Seeds) -> None:
-    events = sum((passed(seed, clients).events for seed in seeds.with_fixed(120, soak=500)), Counter[str]())
+    counts = run_each(lambda seed: passed(seed, clients).events, seeds.with_fixed(120, soak=500))
+    events = sum(counts, Counter[str]())
     assert events.keys() >= EXPECTED_EVENTS
 
 

@@ -160,6 +160,7 @@ def a_frozen_dataclass_with_slots_is_loaded_without_its_members(patch: Patch) ->
 
 
 @pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize(("plant", "symptom", "among", "first_seed"), BUGS)
 def test_model_based_test_catches_each_planted_bug(
     plant: Callable[[Patch], None], symptom: str, among: Filter, first_seed: int, monkeypatch: Patch, tmp_path: Path

@@ -16,7 +16,7 @@ from tests.raft.test_log import LogAgainstList
 from tests.raft.test_progress import FollowerProgressModel, WindowAgainstList
 from tests.stateful import run_machine
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.release]
 
 Plant = Callable[[pytest.MonkeyPatch], None]
 

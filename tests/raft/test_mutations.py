@@ -47,7 +47,7 @@ from tests.raft import (
     test_transfer,
 )
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.release]
 
 CAUGHT = (AssertionError, pytest.fail.Exception)
 

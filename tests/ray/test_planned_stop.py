@@ -116,6 +116,7 @@ def assert_released_with(value: bytes, archive: Path) -> None:
     assert any(value in data for data in restored)
 
 
+@pytest.mark.release
 def test_restart_sigterm_shutdown_and_archive_leave_nothing_to_replay(tmp_path: Path) -> None:
     (tmp_path / "volume").mkdir()
     (tmp_path / "archive").symlink_to(tmp_path / "volume")

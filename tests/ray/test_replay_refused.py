@@ -75,5 +75,6 @@ def crash_and_upgrade(root: Path) -> None:
         ray.shutdown()
 
 
+@pytest.mark.release
 def test_old_package_restores_everything_and_a_shutdown_then_allows_the_upgrade(tmp_path: Path) -> None:
     alone(crash_and_upgrade, tmp_path)

@@ -17,7 +17,7 @@ from tests.replica import test_admission, test_replica
 from tests.replica.snapshots import test_transfer
 from tests.stateful import run_machine
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.release]
 
 
 def check_admission_model() -> None:

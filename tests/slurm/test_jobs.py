@@ -62,6 +62,7 @@ def assert_job_finds_every_write(job: Job, origin: str) -> None:
 
 
 @pytest.mark.usefixtures("light_ray")
+@pytest.mark.release
 def test_job_canceled_under_writes_resumes_on_other_hosts(slurm: Slurm) -> None:
     program = slurm.home / "main.py"
     program.write_text(FILES["main.py"] + WRITE.format(handle="kv"))
@@ -78,7 +79,7 @@ def test_job_canceled_under_writes_resumes_on_other_hosts(slurm: Slurm) -> None:
     assert_job_finds_every_write(second, "resumed from its disks")
 
 
-@pytest.mark.soak
+@pytest.mark.release
 @pytest.mark.usefixtures("light_ray")
 def test_job_on_local_disks_is_restored_from_its_archive_after_the_time_limit(slurm: Slurm) -> None:
     script = with_last_line(SBATCH_ENDINGS["kv.sbatch (with an archive)"])
@@ -96,7 +97,7 @@ def test_job_on_local_disks_is_restored_from_its_archive_after_the_time_limit(sl
     assert_job_finds_every_write(second, "restored from its archive")
 
 
-@pytest.mark.soak
+@pytest.mark.release
 def test_benchmark_leaves_its_report_and_spares_another_job_on_its_hosts(slurm: Slurm) -> None:
     """Ray is unmodified here, so both jobs open all of its ports."""
     (slurm.home / "main.py").write_text(FILES["main.py"] + WRITE.format(handle="kv"))

@@ -20,7 +20,7 @@ from tests.stateful import run_machine
 from tests.storage.log.test_log_model import MemoryMachine, RocksMachine
 from tests.storage.snapshot.test_snapshot_model import FileSnapshots, MemorySnapshots
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.release]
 
 Plant = Callable[[pytest.MonkeyPatch], None]
 # How a bug shows: the comparison fails, or the store refuses its own data.

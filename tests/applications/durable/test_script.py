@@ -21,6 +21,7 @@ KINDS = 8
 EVENTS_BY_STAGE = {"first_cluster": 3, "second_cluster": 1}
 
 
+@pytest.mark.release
 def test_answers_survive_kills_and_a_new_cluster(tmp_path: Path, subtests: pytest.Subtests) -> None:
     pytest.importorskip("numpy")
     results = tmp_path / "results.jsonl"

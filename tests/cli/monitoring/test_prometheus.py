@@ -11,6 +11,7 @@ import pytest
 
 
 @pytest.mark.cluster
+@pytest.mark.release
 def test_dashboard_has_data_and_no_alert_fires_on_a_real_cluster(tmp_path: Path) -> None:
     if importlib.util.find_spec("aiohttp") is None:
         pytest.skip("needs Ray's own metrics: pip install 'ray[default]'")

@@ -85,6 +85,7 @@ def test_incompatible_archive_chaos_options_are_rejected(arguments: list[str]) -
 @needs_linux
 @pytest.mark.cluster
 @pytest.mark.usefixtures("light_ray")
+@pytest.mark.release
 def test_archive_chaos_run_passes_with_a_store_outage_and_a_takeover(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run, "can_run_s3_server", lambda: False)  # it takes 17 s to start
     # A write must be acknowledged in the second half of the outage, so that half has to outlast a stall or an election.

@@ -100,6 +100,7 @@ class EveryVariant(ChaosPlan):
 
 
 @pytest.mark.cluster
+@pytest.mark.release
 def test_node_rejects_a_foreign_rolled_back_or_cloned_disk_and_no_write_is_lost(
     group: Group, monkeypatch: pytest.MonkeyPatch
 ) -> None:

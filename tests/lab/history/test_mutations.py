@@ -15,7 +15,7 @@ from tests.lab.history import test_checker
 from tests.lab.history.anomalies import PAIRS
 from tests.lab.history.support import brute_force, histories
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.release]
 
 Patch = pytest.MonkeyPatch
 

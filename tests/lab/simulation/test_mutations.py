@@ -10,7 +10,7 @@ from tests.lab.simulation import actor_mutations, archive_mutations, mixed_mutat
 from tests.lab.simulation.named_tests import CORE_TESTS, NAMED_TESTS
 from tests.lab.simulation.support import PLANTED_BUGS, Plant, PlantedBug, first_failure
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.release]
 
 MAX_RUNS = 200  # a change of the code changes what each seed does, so the first seed may miss its bug
 CAUGHT = (AssertionError, LookupError, pytest.fail.Exception)

@@ -16,7 +16,7 @@ from rayraft.lab.simulation.plan import AdminOperation, Disaster, Fault, Partiti
 from rayraft.machine.wire.requests import Consistency
 from tests.lab.simulation.pinned_seeds import PINNED_INGREDIENTS
 from tests.lab.simulation.support import Scenario
-from tests.soak import Seeds
+from tests.soak import Seeds, stop_at_time_limit
 
 MIXED = Setting(seconds=10.0)
 PINNED = Setting(seconds=10.0, only=PINNED_INGREDIENTS)
@@ -28,8 +28,9 @@ def run(seeds: Sequence[int], setting: Setting) -> CampaignTotals:
     totals = CampaignTotals()
     for outcome in run_seeds(seeds, setting, jobs=1):
         totals.add(outcome)
-    failures = [f"{each.story}\n{setting.replay_command(each.seed)}" for each in totals.failures]
-    assert not failures, "\n".join(failures)
+        failures = [f"{each.story}\n{setting.replay_command(each.seed)}" for each in totals.failures]
+        assert not failures, "\n".join(failures)
+        stop_at_time_limit()
     return totals
 
 

@@ -53,6 +53,7 @@ def homes(handle: rayraft.Handle) -> dict[int, str]:
 
 
 @pytest.mark.usefixtures("light_ray")
+@pytest.mark.release
 def test_group_replaces_nodes_on_lost_and_drained_machines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     # A dead raylet refuses each check at once, and a slow one still has the full timeout for each.
     monkeypatch.setenv("RAY_health_check_period_ms", "300")

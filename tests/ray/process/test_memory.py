@@ -86,6 +86,7 @@ def test_a_node_takes_the_oom_score_of_its_raylet() -> None:
 
 
 @pytest.mark.cluster
+@pytest.mark.release
 def test_node_with_little_memory_takes_snapshots_refuses_upgrades_and_reports_why_it_was_killed() -> None:
     """Run `tests.ray.low_memory_scenarios` where Ray and the nodes see cgroup files that it writes."""
     private = ["unshare", "--mount", "--propagation=private"]

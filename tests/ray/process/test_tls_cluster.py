@@ -57,6 +57,7 @@ finally:
 
 @pytest.mark.cluster
 @pytest.mark.usefixtures("light_ray")
+@pytest.mark.release
 def test_links_are_encrypted_and_survive_a_failover(tmp_path: Path) -> None:
     command = in_own_network(sys.executable, "-c", PROGRAM, str(tmp_path / "kv"))
     environment = os.environ | create_certificates(tmp_path / "tls").ray_environment()

@@ -40,6 +40,7 @@ def assert_serves(command: list[str]) -> None:
     assert "served 8" in done.stdout, done.stderr[-3000:]
 
 
+@pytest.mark.release
 def test_sharded_object_serves_when_a_firewall_blocks_direct_links(tmp_path: Path) -> None:
     rule = "iptables -w -A INPUT -p tcp --dport 7000:7100 -j DROP"
     assert_serves(in_own_network(sys.executable, "-c", PROGRAM, str(tmp_path), "ip link set lo up", rule))

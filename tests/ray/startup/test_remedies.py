@@ -139,5 +139,6 @@ def leave_refusals(root: Path) -> None:
 
 @pytest.mark.cluster
 @pytest.mark.usefixtures("light_ray")
+@pytest.mark.release
 def test_remedies_for_a_refused_replay_work_while_the_nodes_are_running(tmp_path: Path) -> None:
     alone(leave_refusals, tmp_path)

@@ -18,7 +18,7 @@ from rayraft.replica.snapshots.compaction import Compaction
 from tests.replica.faults import test_digest_stagger as turns
 from tests.replica.faults import test_divergence as divergence_tests
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.release]
 
 Plant = Callable[[pytest.MonkeyPatch], None]
 
