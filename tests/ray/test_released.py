@@ -15,7 +15,7 @@ from tests.tarballs import extract
 pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("light_ray")]
 HERE = Path(__file__).parents[2]
 ROLLING = HERE / "tests" / "releases" / "rolling"
-PREVIOUS_RELEASE = "4370ee69"  # 2.0.0
+PREVIOUS_RELEASE = "d821de11"  # 3.0.0
 
 HOST = """
     import sys, ray, rayraft
@@ -96,12 +96,13 @@ def test_previous_release_serves_a_program_of_this_version(tmp_path: Path) -> No
     assert told == {"connect": "1", "start": "<rayraft handle of 'new'>", "shutdown": "True"}
 
 
-def test_rolling_upgrade_from_the_previous_release_succeeds_under_load(tmp_path: Path) -> None:
+@pytest.mark.parametrize("transport", ["links", "ray"])
+def test_rolling_upgrade_from_the_previous_release_succeeds_under_load(transport: str, tmp_path: Path) -> None:
     """A client of the release checks every answer, while old and new nodes compare digests and take snapshots."""
     shutil.copy(ROLLING / "weights.py", tmp_path)
     installed = tmp_path / "installed"
     installed.symlink_to(released(PREVIOUS_RELEASE, tmp_path))
-    arguments = map(str, (installed, HERE, tmp_path / "data"))
+    arguments = map(str, (transport, installed, HERE, tmp_path / "data"))
     with python((ROLLING / "upgrade.py").read_text(), installed, tmp_path, *arguments) as program:
         try:
             output, _ = program.communicate()

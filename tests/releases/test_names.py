@@ -24,7 +24,7 @@ from tests.releases.calls import HERE
 from tests.releases.names import FILE, IMPORTED, derive, fields_of, imported_by_built_in_classes
 from tests.releases.support import Disk, Sample, samples
 
-LAST_RELEASE = "4370ee69"
+LAST_RELEASE = "d821de11"  # 3.0.0
 NAMES = {
     "rayraft.archive.options": ["Archive"],
     "rayraft.archive.source": ["ArchiveStatus"],

@@ -1,7 +1,11 @@
 """Run groups under load on a release, install this version, and restart their nodes (`tests/ray/test_released.py`).
 
-The arguments are the link from which rayraft is imported, this version's folder and the data directory. This process
-stays a client of the release. It runs `restart` and `resume` in processes of this version.
+The arguments are the transport ("links" or "ray"), the link from which rayraft is imported, this version's folder and
+the data directory. This process stays a client of the release. It runs `restart` and `resume` in processes of this
+version.
+
+Without links, no handshake tells a peer's version, so the release sends older forms of some messages. One group with
+commands, queries, digests and snapshots covers those.
 """
 
 import itertools
@@ -59,8 +63,8 @@ class WeightsLoad:
 
     name = "weights"
 
-    def __init__(self, data):
-        settings = rayraft.Settings(digest_entries=10, snapshot_entries=40, snapshot_trailing=5)
+    def __init__(self, data, *, links):
+        settings = rayraft.Settings(digest_entries=10, snapshot_entries=40, snapshot_trailing=5, links=links)
         self.handle = rayraft.start(Weights, name=self.name, data_dir=data / self.name, settings=settings, **OPTIONS)
         self.plain, self.steps = Weights(), itertools.count()
 
@@ -157,7 +161,7 @@ class WorkflowLoad:
         assert rayraft.Lock(self.handle, "held").acquire(timeout=TIMEOUT) is not None
 
 
-def restart():
+def restart(*names):
     """Restart each group as the manual says, and exchange actor handles with the client of the release."""
     from rayraft.machine.code.classes import pack_class
     from rayraft.ray.admin.deadlines import deadline
@@ -177,7 +181,7 @@ def restart():
             return not any(code_differences(group, node, cls, pack_class(cls), strict=True) for group, node in nodes)
 
     built_in = {StoreLoad.name: rayraft.KeyValue, WorkflowLoad.name: rayraft.Coordinator}
-    for name in (WeightsLoad.name, *built_in):
+    for name in names:
         old = reports(name)
         subprocess.run([sys.executable, "-m", "rayraft.cli", "restart", name], check=True)
         new = reports(name)
@@ -187,9 +191,10 @@ def restart():
             until(lambda name=name: runs_installed_code(name, built_in[name]), "the upgrade")
         else:
             assert {report.version for report in new} == {0}
-    store = rayraft.connect(StoreLoad.name)
-    check_actor_handle(greeter := store.get("greeter/old"))
-    store.put("greeter/new", greeter)
+    if StoreLoad.name in names:
+        store = rayraft.connect(StoreLoad.name)
+        check_actor_handle(greeter := store.get("greeter/old"))
+        store.put("greeter/new", greeter)
 
 
 def resume():
@@ -204,8 +209,8 @@ def resume():
     assert run.result(TIMEOUT) == (42, "late", orders + 1)
 
 
-def in_this_version(function):
-    subprocess.run([sys.executable, __file__, function.__name__], stdout=sys.stderr, check=True)
+def in_this_version(function, *arguments):
+    subprocess.run([sys.executable, __file__, function.__name__, *arguments], stdout=sys.stderr, check=True)
 
 
 def wait_for_imports():
@@ -215,7 +220,7 @@ def wait_for_imports():
             ray.get(ray.get_actor(**actor).__ray_ready__.remote(), timeout=TIMEOUT)
 
 
-def upgrade(installed, newer, data):
+def upgrade(installed, newer, data, *, links):
     def repeat(action, interval):
         count = 0
         while not stop.wait(interval):
@@ -227,8 +232,10 @@ def upgrade(installed, newer, data):
     os.environ["RAYRAFT_WORKER_IDLE_S"] = "3"
     context = ray.init("local", num_cpus=1, include_dashboard=False, log_to_driver=False)
     os.environ["RAY_ADDRESS"] = context.address_info["gcs_address"]
-    store = StoreLoad(data)
-    loads = [WeightsLoad(data), store, WorkflowLoad(data, store.handle)]
+    loads = [WeightsLoad(data, links=links)]
+    if links:
+        store = StoreLoad(data)
+        loads += [store, WorkflowLoad(data, store.handle)]
     for load in loads:
         load.settle()
     wait_for_imports()
@@ -239,18 +246,19 @@ def upgrade(installed, newer, data):
         writers = [pool.submit(repeat, load.step, 0.05) for load in loads]
         watchers = [pool.submit(repeat, load.watch, 0.2) for load in loads]  # a restart erases a node's report
         try:
-            in_this_version(restart)
+            in_this_version(restart, *(load.name for load in loads))
         finally:
             stop.set()
     assert all(each.result() for each in writers + watchers)
     for load in loads:
         load.check()
-    in_this_version(resume)
+    if links:
+        in_this_version(resume)
 
 
 if __name__ == "__main__":
     if sys.argv[1] in ("restart", "resume"):
         ray.init(log_to_driver=False)
-        globals()[sys.argv[1]]()
+        globals()[sys.argv[1]](*sys.argv[2:])
     else:
-        upgrade(*map(Path, sys.argv[1:]))
+        upgrade(*map(Path, sys.argv[2:]), links=sys.argv[1] == "links")
