@@ -64,4 +64,4 @@ def the_last_missed_entry_counts_as_live(patch: Patch) -> None:
 @detected(packages, "replay", first_seed=8)
 def a_tolerated_replay_is_refused(patch: Patch) -> None:
     """The remedy that the refusal names does not work."""
-    edit_method(patch, ReplayCheck, "__init__", "= level,", '= "strict",')
+    edit_method(patch, ReplayCheck, "__init__", "shared.config.replay_check", '"strict"')
