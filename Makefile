@@ -9,15 +9,15 @@ BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 
 .PHONY: demo docs spec bench bench-quick chaos lint format clean .venv .venv-next install-applications
-.PHONY: test test-long test-cluster test-shared-ray test-own-ray test-seeds test-slow
-.PHONY: test-simulated test-other-long second-lane spare-lane
+.PHONY: test test-long test-cluster test-seeds test-slow
+.PHONY: test-simulated test-other-long main-lane spare-lane
 .PHONY: test-range test-extras test-next test-without-ray
 .PHONY: test-release release-ray-lanes release-small-rays release-spare-lane
 .PHONY: release-own-ray release-machines release-chaos release-bench release-long soak soak-chaos soak-seeds
 # For `make chaos`: the duration, and the seed of the fault schedule (default: random).
 MINUTES ?= 5
 SEED ?=
-# The number of test processes. At most two of them use Ray.
+# The number of processes for the tests without Ray.
 WORKERS ?= $(shell nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
 # For `make test-seeds`: the first seed. It is a checksum of the commit ID or, without a repository, of the source.
 CHECKSUM = $(firstword $(shell { test -e .git && git rev-parse HEAD \
@@ -40,7 +40,6 @@ SMOKE_TESTS = \
 	tests/workflows/on_ray/test_flows.py::test_remote_steps_behave_as_ray_tasks \
 	'tests/releases/test_cluster.py::test_group_stored_by_an_older_release_starts[4e3924d/desk]'
 QUICK_TESTS = $(PYTEST) -m 'not long and not cluster' $(PARALLEL)
-CLUSTER_TESTS = $(PYTEST) -m 'cluster and not release' $(addprefix --deselect=,$(SMOKE_TESTS))
 LONG_TESTS = $(PYTEST) -m 'long and not cluster and not release' $(PARALLEL)
 # Their clocks are simulated, so they pass however little of a core they get.
 SIMULATED_TESTS = tests/lab/simulation tests/model
@@ -50,8 +49,8 @@ MACHINE_TESTS = tests/emulated tests/slurm tests/lab/chaos/test_wrong_disks.py
 INTERPRETER_TESTS = tests/formats tests/util tests/test_lazy_imports.py \
 	$(addprefix tests/machine/,ambient code hashing pickling sharding/test_isolation.py) \
 	tests/replica/snapshots/test_set_order.py tests/workflows/values
-# Collecting all files takes half a minute, so a step gets only those that can have its marker.
-files_marked = $(shell grep -rlE --include='test_*.py' 'mark\.$(1)\b' tests | LC_ALL=C sort)
+# Collecting all files takes a quarter of a minute in each process.
+RELEASE_FILES = $(shell grep -rlF --include='test_*.py' mark.release tests | LC_ALL=C sort)
 NEXT = --no-print-directory VENV=.venv-next PYTHON=$(NEXT_PYTHON)
 TINY_BENCH = $(BIN)/rayraft bench --seconds 0.2 --records 1000 --commands 20 --batch 20 --outstanding 64 \
 	--callers 4 --caller-processes 2
@@ -96,35 +95,30 @@ test: $(STAMP)-test
 test-long: install-applications
 	$(LONG_TESTS)
 
-# Tests on Ray wait much of the time, so those on the shared Ray run beside those that start their own.
+# Each of the two processes runs the tests with their own Ray before it starts a shared one, so at most two Rays run.
 test-cluster: install-applications
-	@$(MAKE) --jobs=$(WORKERS) --keep-going --output-sync --no-print-directory test-shared-ray test-own-ray
+	@$(PYTEST) -m 'cluster and not release' $(addprefix --deselect=,$(SMOKE_TESTS)) \
+		-n 2 --dist loadfile --no-loadscope-reorder
 
-# Three lanes, with at most two Rays. The spare lane has a low priority, and gets the time in which the others wait.
+# The spare lane has a low priority, and gets the time in which the tests on Ray wait.
 test-slow: install-applications
-	@$(MAKE) --jobs=3 --keep-going --output-sync --no-print-directory test-shared-ray second-lane spare-lane
+	@$(MAKE) --jobs=2 --keep-going --output-sync --no-print-directory main-lane spare-lane
 
 # Makes the targets $(2) one after another with the command $(1), even if one fails.
 in_turn = status=0; for target in $(2); do $(1) $$target || status=1; done; exit $$status
 
-second-lane:
-	+@$(call in_turn,$(MAKE),test-own-ray test-other-long)
+main-lane:
+	+@$(call in_turn,$(MAKE),test-cluster test-other-long)
 
 spare-lane:
 	+@$(call in_turn,nice -n 15 $(MAKE),test-simulated test-seeds)
 
-# A test may get almost no time until the other lanes end.
+# A test may get almost no time until the main lane ends.
 test-simulated: install-applications
 	$(LONG_TESTS) --timeout=3600 $(SIMULATED_TESTS)
 
 test-other-long: install-applications
 	$(LONG_TESTS) $(addprefix --ignore=,$(SIMULATED_TESTS))
-
-test-shared-ray: install-applications
-	@$(CLUSTER_TESTS) -k on_shared_ray
-
-test-own-ray: install-applications
-	@$(CLUSTER_TESTS) -k 'not on_shared_ray' $(call files_marked,cluster)
 
 # What depends on the interpreter, and the release samples, on the next Python. Tests that import Ray or rocksdict are skipped.
 test-next:
@@ -154,10 +148,10 @@ release-machines: install-applications
 	$(PYTEST) -m 'release and cluster' $(MACHINE_TESTS)
 
 release-own-ray: install-applications
-	@$(PYTEST) -m 'release and cluster' $(filter-out $(addsuffix %,$(MACHINE_TESTS)),$(call files_marked,release))
+	@$(PYTEST) -m 'release and cluster' $(filter-out $(addsuffix %,$(MACHINE_TESTS)),$(RELEASE_FILES))
 
 release-long: install-applications
-	@$(PYTEST) -m 'release and not cluster' --timeout=3600 $(call files_marked,release)
+	@$(PYTEST) -m 'release and not cluster' --timeout=3600 $(RELEASE_FILES)
 
 release-chaos: $(STAMP)
 	$(BIN)/rayraft chaos --mixed --minutes 3 --seed 18

@@ -58,6 +58,9 @@ def pytest_configure(config: pytest.Config) -> None:
         logs = tempfile.TemporaryDirectory(prefix="ray-", dir="/tmp", ignore_cleanup_errors=True)
         config.add_cleanup(logs.cleanup)
         os.environ["RAY_TMPDIR"] = logs.name
+    if hasattr(config, "workerinput"):  # or `ray.init("auto")` could find the Ray of another xdist process
+        os.environ["RAY_TMPDIR"] += f"/{config.workerinput['workerid']}"
+        os.makedirs(os.environ["RAY_TMPDIR"], exist_ok=True)
     os.environ["RAY_worker_niceness"] = "5"  # noqa: SIM112  # at Ray's 15, a test's load starves a starting worker
     # By default, Ray Serve kills a proxy that a busy machine does not start within about 15 s.
     os.environ.update(RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S="120", RAY_SERVE_PROXY_HEALTH_CHECK_TIMEOUT_S="120")

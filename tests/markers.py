@@ -10,7 +10,6 @@ def uses_shared_ray(item: pytest.Item) -> bool:
 def pytest_itemcollected(item: pytest.Item) -> None:
     if uses_shared_ray(item):
         item.add_marker("cluster")
-        item.extra_keyword_matches.add("on_shared_ray")  # for `pytest -k`
 
 
 @pytest.hookimpl(trylast=True)

@@ -49,8 +49,6 @@ def test_tests_on_the_shared_ray_are_cluster_tests_and_run_last(tmp_path: Path) 
     )
     output = run_pytest(tmp_path, source, "-m", "cluster", "--verbose").stdout
     assert re.findall(r"::(\w+) PASSED", output) == ["test_own", "test_shared"]
-    output = run_pytest(tmp_path, source, "-k", "on_shared_ray", "--verbose").stdout
-    assert re.findall(r"::(\w+) PASSED", output) == ["test_shared"]
 
 
 @pytest.mark.long
@@ -161,10 +159,10 @@ def run_steps(checkout: Path, target: str, failing: str | None) -> list[str]:
 
 @pytest.mark.long
 @needs_tools
-@pytest.mark.parametrize("failing", [None, "-k on_shared_ray", "not on_shared_ray", "--ignore", "3600", "--seeds"])
+@pytest.mark.parametrize("failing", [None, "-m cluster", "--ignore", "3600", "--seeds"])
 def test_slow_tests_run_every_step_once_and_fail_if_any_does(failing: str | None, checkout: Path) -> None:
     steps = run_steps(checkout, "test-slow", failing)
-    assert len(steps) == len(set(steps)) == 5
+    assert len(steps) == len(set(steps)) == 4
 
 
 @pytest.mark.long
