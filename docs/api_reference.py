@@ -99,6 +99,7 @@ RETURNED = {
     "Supervision": ("ray.control.policy", "Cluster.supervision", "notes steps error"),
     "Table": ("machine.sharding.routing_table", "ShardedCluster.table", "version groups"),
     "ThisStep": ("coordination.workflow_scope", "this_step", None),
+    "UpgradeReport": ("machine.upgrade_report", "Cluster.upgrade", None),
 }
 # Members that programs do not call.
 HIDDEN = {

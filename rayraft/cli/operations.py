@@ -116,6 +116,10 @@ def upgrade(
             help="Proceed even if some nodes are unreachable. They may be unable to load the class.",
         ),
     ] = False,
+    dry_run: Annotated[
+        bool,
+        flag("--dry-run", help="Only try the upgrade, and show what it would change and how the source differs."),
+    ] = False,
     address: RayAddressOption = None,
 ) -> None:
     """Upgrade the object's class without downtime.
@@ -126,8 +130,11 @@ def upgrade(
     """
     with ray_session(address, local=False):
         cls = find_class(machine)
-        version = find_object(name).upgrade(cls, ignore_unreachable=ignore_unreachable)
-    echo(f"{name} now runs {cls.__name__} (class version {version})")
+        result = find_object(name).upgrade(cls, ignore_unreachable=ignore_unreachable, dry_run=dry_run)
+    if dry_run:
+        echo(f"{name} can be upgraded to {cls.__name__}. Nothing was changed\n{result}".removesuffix("\n"))
+    else:
+        echo(f"{name} now runs {cls.__name__} (class version {result})")
 
 
 @command(HELP_PANEL_OPERATIONS, exit_codes="0 if at least one node took a snapshot, 1 if none did, 2 on a usage error.")

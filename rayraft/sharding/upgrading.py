@@ -92,21 +92,29 @@ class AbortMove(NamedTuple):
     """Run `rayraft.sharding.resharding.abort_move` if a move is in progress."""
 
 
-def upgrade(new: NewClass, new_id: NewId = random_id, addressed: int | None = None) -> Plan[int]:
+def upgrade(
+    new: NewClass, new_id: NewId = random_id, addressed: int | None = None, *, dry_run: bool = False
+) -> Plan[int]:
     """Upgrade every shard to ``new``, and return the class version. Raises UpgradeFailed.
 
     An interrupted upgrade is finished first. If its migration has failed, ``new`` is taken as the correction. The
-    ``addressed`` shard is upgraded alone if it is too far behind the others to be upgraded with them.
+    ``addressed`` shard is upgraded alone if it is too far behind the others to be upgraded with them. A ``dry_run``
+    ends before the first write, and returns the version that the class would get.
     """
     shards: list[ShardClass] = yield ReadClasses()
-    manifest = yield from _manifest(shards, new_id)
+    manifest = yield from _manifest(shards, new_id, dry_run=dry_run)
     rollout = _next_rollout(shards, new_id)
     if pending := _pending_rollout(shards):
         newest = _newest(shards)
         if new.code.matches(newest.code) and not new.edits_stored_classes:
-            return (yield from _roll_out(shards, newest.packed, is_committed=True))
+            return (yield from _roll_out(shards, newest.packed, is_committed=True, dry_run=dry_run))
         if not (rollout.is_repair or (manifest and manifest.upgrade_error)):
             _check_migration_is_new(new.code, newest)
+            if dry_run:
+                raise UpgradeFailed(
+                    f"the upgrade to class version {newest.version} is unfinished, so a dry run cannot try the next "
+                    "one. Wait for the supervisor to finish it, or repeat that upgrade"
+                )
             yield from _roll_out(shards, newest.packed, is_committed=True)
             return (yield from upgrade(new, new_id))
         if newest.code.migration:
@@ -118,15 +126,17 @@ def upgrade(new: NewClass, new_id: NewId = random_id, addressed: int | None = No
             if addressed is None or addressed not in behind:
                 raise _mixed_classes_error(shards)
             packed = yield TryUpgrade(addressed, new.packed)
+            if dry_run:
+                return shards[addressed].version + 1
             return int((yield ApplyUpgrade(addressed, shards[addressed].version, packed)))
         if newest.code.migration:
             rollout = structs.replace(rollout, migrated=tuple(sorted({*range(len(shards))} - {*behind})))
             _check_correction(new.code, shards, rollout.migrated)
     elif new.code.migration and any(each.version and new.code.matches(each.code) for each in shards):
         if not (new.edits_stored_classes or rollout.is_repair) and all(new.code.matches(each.code) for each in shards):
-            return (yield from finish_upgrade(new_id))
+            return newest.version if dry_run else (yield from finish_upgrade(new_id))
         rollout = structs.replace(rollout, migrated=tuple(range(len(shards))))
-    return (yield from _roll_out(shards, with_rollout(new.packed, rollout)))
+    return (yield from _roll_out(shards, with_rollout(new.packed, rollout), dry_run=dry_run))
 
 
 def finish_upgrade(new_id: NewId = random_id) -> Plan[int]:
@@ -153,7 +163,9 @@ def finish_upgrade(new_id: NewId = random_id) -> Plan[int]:
     return newest.version
 
 
-def _roll_out(shards: Sequence[ShardClass], packed: bytes, *, is_committed: bool = False) -> Plan[int]:
+def _roll_out(
+    shards: Sequence[ShardClass], packed: bytes, *, is_committed: bool = False, dry_run: bool = False
+) -> Plan[int]:
     """Try the class on all shards that lack it, and then apply it to them."""
     rollout = rollout_of(packed)
     assert rollout is not None
@@ -162,6 +174,8 @@ def _roll_out(shards: Sequence[ShardClass], packed: bytes, *, is_committed: bool
     try:
         for number in numbers:
             tried[number] = yield TryUpgrade(number, packed, is_committed)
+        if dry_run:
+            return rollout.version
         for number in sorted(numbers, key=lambda number: not shards[number].is_stuck):
             if rollout.is_repair and not shards[number].is_stuck:
                 yield AbortMove()
@@ -174,10 +188,11 @@ def _roll_out(shards: Sequence[ShardClass], packed: bytes, *, is_committed: bool
             raise NoQuorum(f"the upgrade is unfinished. Upgrade again once shard {number} responds") from error
         current = yield ReadClasses()
         if rollout_of(current[number].packed) == rollout:  # another process upgraded it during the dry run
-            return (yield from _roll_out(current, packed, is_committed=True))
+            return (yield from _roll_out(current, packed, is_committed=True, dry_run=dry_run))
         if _newest(current).version > rollout.version:
             raise UpgradeFailed(f"another client has replaced class version {rollout.version} meanwhile") from None
-        yield from _record_outcome(rollout.version, str(error))
+        if not dry_run:
+            yield from _record_outcome(rollout.version, str(error))
         raise _unfinished_error(rollout.version, str(error)) from None
     if not rollout.is_repair:  # a repaired shard may get stuck on its next command, and then answers no query
         yield from trim_shards(range(len(shards)))
@@ -185,8 +200,8 @@ def _roll_out(shards: Sequence[ShardClass], packed: bytes, *, is_committed: bool
     return rollout.version
 
 
-def _manifest(shards: Sequence[ShardClass], new_id: NewId) -> Plan[ObjectManifest | None]:
-    if any(each.is_stuck for each in shards):
+def _manifest(shards: Sequence[ShardClass], new_id: NewId, *, dry_run: bool = False) -> Plan[ObjectManifest | None]:
+    if dry_run or any(each.is_stuck for each in shards):
         return None if shards[0].is_stuck else (yield from read_manifest())
     identity = yield from read_identity(0)
     return (yield from ensure_manifest(identity.initial_shards, new_id))

@@ -4,6 +4,7 @@ import io
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import replace
 from typing import Any
 
 from rayraft.errors import BadConfiguration, CommandFailed, RayraftError, StateDiverged
@@ -11,7 +12,8 @@ from rayraft.machine.ambient.submissions import refuse_ray_work
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.checks.determinism import Evidence, find_first_divergence, snapshot_of
 from rayraft.machine.code.class_state import ClassState
-from rayraft.machine.code.classes import local_classes
+from rayraft.machine.code.classes import LoadedClass, pack_class, unpack_class
+from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.code.global_state import GlobalState
 from rayraft.machine.code.initial_arguments import PlainArguments, changed_parameters, plain_arguments
 from rayraft.machine.instance import describe_constructor_error
@@ -21,6 +23,7 @@ from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.wire.requests import LATEST_RULES
 from rayraft.raft.types import Entry
 from rayraft.ray.constructor_arguments import changed_arguments_error, pickle_initial_class
+from rayraft.testing.own_classes import OwnModules, SandboxMachine, own_class
 
 DIVERGENCE_SEARCH_TIMEOUT_SECONDS = 30.0  # time limit for identifying a nondeterministic command
 
@@ -29,16 +32,44 @@ class Blueprint:
     """Builds objects from the test's own class, not a pickled copy, so patches, breakpoints and coverage work."""
 
     def __init__(self, cls: type, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-        self.cls = cls
-        self.is_builtin = cls.__module__.startswith("rayraft.")
-        self._pickled_class_and_arguments = pickle_initial_class(cls, args, kwargs)
-        self._class_state = ClassState(cls, empty=self.is_builtin)
-        self._shipped_classes = local_classes(cls, args, kwargs)  # unpickling them would overwrite their methods
-        self._initial_state = b""
+        self.founding = pickle_initial_class(cls, args, kwargs)
+        self._initial_class = self._current_class = own_class(cls, args, kwargs)
+        self._later_classes: dict[tuple[bytes, ...], LoadedClass] = {}  # by `_code_in` their packed form
+        self._class_states = {cls: ClassState(cls, empty=self.is_builtin)}
+        self._initial_state = b""  # after an upgrade, the state at that time
         self._plain_arguments = PlainArguments({}, [])
         with suppress(TypeError, ValueError):  # `build` reports arguments that do not fit
             self._plain_arguments = plain_arguments(cls, args, kwargs)
         self._global_state = GlobalState(cls, None, empty=True)  # until the constructor has run
+
+    @property
+    def cls(self) -> type:
+        return self._current_class.cls
+
+    @property
+    def can_replay(self) -> bool:
+        """False once the test has imported the next version, whose names the methods of this one may now see."""
+        modules = self._current_class.names.overlay
+        return isinstance(modules, OwnModules) and not modules.is_outdated()
+
+    @property
+    def is_builtin(self) -> bool:
+        return self.cls.__module__.startswith("rayraft.")
+
+    def pack(self, cls: type, successors: Mapping[ModuleAndName, type]) -> bytes:
+        """Pack a class for an upgrade. The replicas that load the result get ``cls`` itself."""
+        packed = pack_class(cls, successors)
+        self._later_classes[_code_in(packed)] = own_class(cls, successors=successors)
+        self._class_states.setdefault(cls, ClassState(cls))
+        return packed
+
+    def _load_class(self, packed: bytes) -> LoadedClass:
+        return replace(self._later_classes[_code_in(packed)], values=unpack_class(packed).values)
+
+    def start_from(self, machine: ReplicatedMachine) -> None:
+        """Build later replicas from the state and the class that ``machine`` has now."""
+        self._current_class, self._initial_state = machine.machine.instance.loaded_class, snapshot_of(machine)
+        self._global_state = GlobalState(self.cls, None, empty=self.is_builtin)
 
     def guard_against_ray_work(self) -> None:
         """Refuse Ray work in commands, as a node does. A test may import Ray at any time, so call this for each one."""
@@ -49,18 +80,19 @@ class Blueprint:
 
     def reset_class_attributes(self) -> None:
         """Undo changes that commands made to class attributes, as a process restart would."""
-        self._class_state.restore_attributes({})
+        for class_state in self._class_states.values():
+            class_state.restore_attributes({})
 
     def check_arguments(self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         """Raise BadConfiguration if the object was created from other arguments."""
-        if changed := changed_parameters(self._plain_arguments, self.cls, args, kwargs):
+        if changed := changed_parameters(self._plain_arguments, self._initial_class.cls, args, kwargs):
             raise changed_arguments_error(name, changed)
 
     def build(self) -> ReplicatedMachine:
         """Return the initial state machine. A user's constructor runs only once. Raises BadConfiguration."""
         self.reset_class_attributes()
         if self._initial_state:
-            machine = ReplicatedMachine(ObjectMachine(self.cls, names=self._shipped_classes, blank=True))
+            machine = ReplicatedMachine(self._new_machine(blank=True))
             with APPLY_CONTEXT.during_init():
                 machine.restore(io.BytesIO(self._initial_state))
             machine.initial_state = self._initial_state
@@ -68,15 +100,19 @@ class Blueprint:
         machine = self._construct()
         if self.is_builtin:
             return machine
-        self._initial_state = snapshot_of(machine)
-        self._global_state = GlobalState(self.cls, None)
+        self.start_from(machine)
         self._global_state.check_iterators()
         return self.build()  # a node, too, serves a copy that it has loaded
 
+    def _new_machine(self, args: Sequence[Any] = (), kwargs: Any = None, *, blank: bool = False) -> ObjectMachine:
+        machine = SandboxMachine(self._initial_class.cls, args, kwargs, self._initial_class.names, blank=blank)
+        machine.instance.load_class = self._load_class
+        return machine
+
     def _construct(self) -> ReplicatedMachine:
-        _, args, kwargs = loads(self._pickled_class_and_arguments, self._shipped_classes)
+        _, args, kwargs = loads(self.founding, self._initial_class.names)
         try:
-            machine = ObjectMachine(self.cls, args, kwargs, self._shipped_classes)
+            machine = self._new_machine(args, kwargs)
         except RayraftError:
             raise
         except Exception as error:
@@ -117,7 +153,7 @@ class Blueprint:
         difference = None
         with suppress(CommandFailed):
             difference = find_first_divergence(
-                self._pickled_class_and_arguments,
+                self.founding,
                 Evidence(self._initial_state, entries),
                 timeout_s=DIVERGENCE_SEARCH_TIMEOUT_SECONDS,
             )
@@ -128,3 +164,8 @@ class Blueprint:
             "test changes something that commands depend on, for example with mock.patch, start the "
             "object with verify=False"
         )
+
+
+def _code_in(packed: bytes) -> tuple[bytes, ...]:
+    unpacked = unpack_class(packed)
+    return unpacked.named, unpacked.pickle, unpacked.sources

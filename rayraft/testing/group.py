@@ -7,18 +7,22 @@ from functools import cached_property
 from typing import Any, NoReturn
 from weakref import WeakKeyDictionary
 
+from rayraft.client import upgrading
 from rayraft.client.client import Client
 from rayraft.client.config import ClientConfig
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, ClientProvider, Handle
 from rayraft.errors import BadCall, ClientClosed, NoSuchGroup, RayraftError, StateDiverged
 from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.api.guards import call_metadata
+from rayraft.machine.upgrade_report import UpgradeReport
+from rayraft.machine.user_class import unwrap_user_class
 from rayraft.testing.blueprint import Blueprint
 from rayraft.testing.clock import SandboxClock
 from rayraft.testing.node import SESSION_LIFETIME_SECONDS, LocalNode, replica_execution_context
+from rayraft.testing.upgrading import SandboxTarget
 from rayraft.testing.workers import LocalWorkers
 from rayraft.util.locks import new_rlock
-from rayraft.util.parameters import Duration, normalize_arguments
+from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
 
 SANDBOX_CLOSED_MESSAGE = "this handle's sandbox is closed: use a handle only in the test that started its object"
 THREAD_EXIT_SECONDS = 5.0  # how long `close` waits for a client's thread, which may be running a test's callback
@@ -29,13 +33,9 @@ class LocalGroup:
     """Implements `Group` for sandbox handles, including unpickled ones."""
 
     def __init__(self, name: str, blueprint: Blueprint, clock: SandboxClock, *, verify: bool) -> None:
-        marks = marked_methods(blueprint.cls)
         self.name, self.blueprint = name, blueprint
-        self.commands = frozenset(method for method, mark in marks.items() if mark.is_command)
-        self.queries = frozenset(marks) - self.commands
-        self.sealed = call_metadata(blueprint.cls, marks)
-        self.summary = f"{blueprint.cls.__name__} on 1 node in a sandbox"
-        self.should_verify_replay = verify and not blueprint.is_builtin
+        self._describe_class()
+        self._verifies = verify
         self._clock = clock
         self.run_host = LocalWorkers(clock, self.connect)
         self._registry_key = secrets.token_hex(8)
@@ -45,6 +45,17 @@ class LocalGroup:
         self._client_providers: WeakKeyDictionary[ClientProvider, None] = WeakKeyDictionary()
         self.node = LocalNode(blueprint, clock, self._disconnect)
         _open_groups[self._registry_key] = self
+
+    def _describe_class(self) -> None:
+        marks = marked_methods(cls := self.blueprint.cls)
+        self.commands = frozenset(method for method, mark in marks.items() if mark.is_command)
+        self.queries = frozenset(marks) - self.commands
+        self.sealed = call_metadata(cls, marks)
+        self.summary = f"{cls.__name__} on 1 node in a sandbox"
+
+    @property
+    def should_verify_replay(self) -> bool:
+        return self._verifies and not self.blueprint.is_builtin and self.blueprint.can_replay
 
     def connect(self, timeout_s: float = DEFAULT_TIMEOUT_S, config: ClientConfig | None = None) -> Handle:
         """Return a handle with its own client."""
@@ -70,7 +81,7 @@ class LocalGroup:
         return client, client.hold()
 
     def operator(self) -> LocalCluster:
-        return LocalCluster(self.name)
+        return LocalCluster(self)
 
     def passed(self, config: ClientConfig) -> LocalGroup:
         return self
@@ -81,12 +92,22 @@ class LocalGroup:
     def __reduce__(self) -> tuple[Any, ...]:
         return _find_open_group, (self._registry_key, self.name)
 
+    def upgrade(self, cls: type, timeout_s: float, *, dry_run: bool = False) -> int | UpgradeReport:
+        if self.node.shutdown_error is not None:
+            raise self.node.shutdown_error
+        with self._lock:
+            client = self._shared_client[0]
+        target = SandboxTarget(self.name, self.blueprint, self.node, client, timeout_s)
+        result = upgrading.upgrade(target, cls, dry_run=dry_run)
+        self._describe_class()
+        return result
+
     def restart(self) -> None:
         with replica_execution_context():
             try:
                 self.node.restart(verify=self.should_verify_replay and not self._clock.has_seen_fakes)
             except StateDiverged:
-                self.should_verify_replay = False  # report it only once
+                self._verifies = False  # report it only once
                 raise
 
     def close(self) -> None:
@@ -131,8 +152,15 @@ def _find_open_group(key: str, name: str) -> LocalGroup:
 class LocalCluster:
     """The value of ``handle.cluster`` in a sandbox, which has no machines to manage."""
 
-    def __init__(self, name: str) -> None:
-        self.name = name
+    def __init__(self, group: LocalGroup) -> None:
+        self.name, self._group = group.name, group
+
+    @normalize_arguments
+    def upgrade(
+        self, machine: Any, *, ignore_unreachable: bool = False, dry_run: bool = False, timeout: Duration = 120.0
+    ) -> int | UpgradeReport:
+        """See `rayraft.Cluster.upgrade`."""
+        return self._group.upgrade(unwrap_user_class(machine), to_seconds(timeout), dry_run=dry_run)
 
     @normalize_arguments
     def shutdown(self, timeout: Duration = 30.0) -> bool:

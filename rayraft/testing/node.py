@@ -16,6 +16,7 @@ from rayraft.errors import BadConfiguration, RayraftError, StateDiverged
 from rayraft.machine.api.context import APPLY_CONTEXT, using_wall_clock
 from rayraft.machine.coordination.workflows import Workflows
 from rayraft.machine.object_thread import ObjectThread
+from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.paused_runs import workflows_of
 from rayraft.machine.pickling.recursion import RECURSION_LIMIT
 from rayraft.machine.wire.archived_calls import ArchivedCall, envelop
@@ -73,7 +74,8 @@ class LocalNode:
         self.shutdown_error: RayraftError | None = None
         self._blueprint, self._clock, self._on_failure = blueprint, clock, on_failure
         self._log, self._snapshots = MemoryLogStore(Configuration(voters=self.nodes)), MemorySnapshotStore()
-        self._archived_log_entries: list[Entry] = []  # the complete log, for `verify`
+        self._archived_log_entries: list[Entry] = []  # the log since the start or the last upgrade, for `verify`
+        self._archived_index = 0
         self._cluster_id = new_cluster_id()
         self._log_time_origin = clock.now() - clock.monotonic()  # log time ignores later jumps of the wall clock
         self._last_reading = 0.0
@@ -210,9 +212,9 @@ class LocalNode:
         self._blueprint.verify_replay(self._archived_log_entries, self._replica.machine.digests.for_this_process())
 
     def _archive_entries(self) -> None:
-        self._archived_log_entries += self._log.entries(
-            len(self._archived_log_entries) + 1, self._replica.raft.log.applied + 1, _UNLIMITED
-        )
+        applied = self._replica.raft.log.applied
+        self._archived_log_entries += self._log.entries(self._archived_index + 1, applied + 1, _UNLIMITED)
+        self._archived_index = applied
 
     def restart(self, *, verify: bool) -> None:
         """Replace the replica with one restored from a snapshot. Clients retry the requests in flight."""
@@ -247,6 +249,19 @@ class LocalNode:
             self._replica.close()
         self._inbox.put(_noop)
         self._thread.join()
+
+    # --- upgrades -----------------------------------------------------------------------------------------------------
+
+    def with_machine[Result](self, work: Callable[[ObjectMachine], Result]) -> Result:
+        """Return the result of ``work``, while imports and pickles resolve to the modules of the current class."""
+        with replica_execution_context(), self._machine.machine.instance.loaded_class.using_stored_modules():
+            return self._on_object_thread(partial(work, self._machine.machine))
+
+    def start_replay_here(self) -> None:
+        """Leave the log so far out of later replays, because the test may have reloaded the code that applied it."""
+        with replica_execution_context():
+            self._on_object_thread(partial(self._blueprint.start_from, self._machine))
+            self._archived_log_entries, self._archived_index = [], self._replica.raft.log.applied
 
     # --- Transport and Endpoints --------------------------------------------------------------------------------------
 

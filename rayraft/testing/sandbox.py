@@ -85,7 +85,7 @@ class Sandbox:
             timeout: The timeout for calls through the handle, in real time.
             verify: Whether `restart` and `close` replay the log on a second object and compare the two.
             deployment: Other arguments of `rayraft.start`, such as ``nodes`` and ``data_dir``. They are ignored, except
-                for ``allow_changed_args``, and ``shards``, which is rejected.
+                for ``allow_changed_args``, ``upgrade=True``, and ``shards``, which is rejected.
         """
         self._check_open()
         _check_deployment(deployment)
@@ -96,13 +96,15 @@ class Sandbox:
         if (group := self._groups.get(name)) is None:
             blueprint = Blueprint(cls, args, kwargs)
             group = self._groups[name] = LocalGroup(name, blueprint, self._clock, verify=verify)
-        elif group.blueprint.cls is not cls:
+        elif group.blueprint.cls is not cls and not deployment.get("upgrade"):
             raise GroupExists(
                 f"{name!r} already runs another class in this sandbox, {group.blueprint.cls.__qualname__}: use a "
-                "different name"
+                "different name, or pass upgrade=True"
             )
         elif (args or kwargs) and not deployment.get("allow_changed_args"):
             group.blueprint.check_arguments(name, args, kwargs)
+        if group.blueprint.cls is not cls:
+            group.upgrade(cls, timeout)
         return cast("Instance", group.connect(timeout, getattr(deployment.get("settings"), "client", None)))
 
     @overload

@@ -17,7 +17,7 @@ from rayraft.machine.sharding.rollout import for_single_group
 from rayraft.machine.sharding.routing_table import ROUTING_TABLE, Table, decode_table, encode_table
 from rayraft.sharding.manifest import ensure_manifest
 from rayraft.sharding.operations import Plan, ShardCommand
-from rayraft.sharding.upgrading import AbortMove, ApplyUpgrade, ReadClasses, finish_upgrade, upgrade
+from rayraft.sharding.upgrading import AbortMove, ApplyUpgrade, ReadClasses, TryUpgrade, finish_upgrade, upgrade
 from tests.machine.shards import Shards, drive
 from tests.machine.support import ask, restored, run, saved
 from tests.sharding.upgrade_support import execute_on, new_class, shard_class
@@ -115,6 +115,26 @@ def test_upgrade_of_a_single_group_is_refused_if_a_reshard_has_overtaken_it() ->
     shards.reshard(2)
     with pytest.raises(UpgradeFailed, match="nothing was changed"):
         run(shards.machines[0], UPGRADE_COMMAND, 0, packed)
+
+
+def test_rehearsal_tries_each_shard_that_lacks_the_class_and_writes_to_none() -> None:
+    def rehearse(cls: type) -> list[int]:
+        before = [*map(saved, banks.machines)]
+        try:
+            steps = [*drive(upgrade(new_class(cls), dry_run=True), banks._execute)]
+        finally:
+            assert [*map(saved, banks.machines)] == before
+        return [step.group for step in steps if isinstance(step, TryUpgrade)]
+
+    banks = Banks()
+    assert rehearse(CENTS) == [0, 1, 2]
+    banks.pause_before(1)
+    assert rehearse(CENTS) == [1, 2]
+    with pytest.raises(UpgradeFailed, match="is unfinished"):
+        rehearse(MILLS)
+    run(banks.machines[2], "put", "closed", None)
+    with pytest.raises(UpgradeFailed, match="only some shards run class version 1"):
+        rehearse(CENTS)
 
 
 def test_failed_dry_run_on_the_last_shard_changes_none() -> None:

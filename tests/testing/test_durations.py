@@ -318,9 +318,10 @@ def test_cluster_skip_command_passes_on_its_options(monkeypatch: pytest.MonkeyPa
 
 def test_cluster_upgrade_passes_on_ignore_unreachable_and_its_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(poison_commands, "is_stuck", lambda reports: False)
-    monkeypatch.setattr(upgrades, "upgrade", lambda *_, ignore_unreachable: (ignore_unreachable, seconds_left()))
+    monkeypatch.setattr(upgrades, "GroupTarget", lambda *_, ignore_unreachable, dry_run: ignore_unreachable)
+    monkeypatch.setattr("rayraft.client.upgrading.upgrade", lambda target, cls, dry_run: (target, seconds_left()))
     monkeypatch.setattr("rayraft.ray.admin.cluster.newest_class_report", Mock())
-    group = Mock(_shard_count=1)
+    group = Mock(_shard_count=1, leader_report=lambda timeout_s: (None, None))
     group.name = "cache"
     ignores, deadline = rayraft.Cluster.upgrade(group, Cache, timeout=HOUR, ignore_unreachable=True)  # type: ignore[misc]
     assert ignores

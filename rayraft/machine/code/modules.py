@@ -224,6 +224,7 @@ class Overlay:
     """
 
     current: ClassVar[Overlay | None] = None  # the installed overlay
+    runs_stored_source: ClassVar[bool] = True  # a sandbox runs the test's own modules instead
 
     def __init__(self, sources: Mapping[str, Source]) -> None:
         self.sources = {name: source for name, source in sources.items() if name != MAIN_MODULE}

@@ -7,12 +7,13 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, overload
 
 import ray
 
 from rayraft.archive.restoring import format_time
 from rayraft.archive.upload.source import ArchiveStatus
+from rayraft.client import upgrading
 from rayraft.client.client import Client
 from rayraft.client.config import ClientConfig
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, ClientProvider, Handle, PartHandle, provider_of
@@ -32,6 +33,7 @@ from rayraft.errors import (
     WrongVersion,
 )
 from rayraft.machine.pickling.arguments import SealedArguments
+from rayraft.machine.upgrade_report import UpgradeReport
 from rayraft.machine.user_class import unwrap_user_class
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.admin import archive, membership, poison_commands, scale_and_restart, upgrades
@@ -314,6 +316,23 @@ class Cluster(GroupActors):
 
     # --- upgrades, repair and scaling ---------------------------------------------------------------------------------
 
+    @overload
+    def upgrade(
+        self,
+        machine: ClassOf[Any],
+        *,
+        ignore_unreachable: bool = ...,
+        dry_run: Literal[False] = ...,
+        timeout: Duration = ...,
+    ) -> int: ...
+    @overload
+    def upgrade(
+        self, machine: ClassOf[Any], *, ignore_unreachable: bool = ..., dry_run: Literal[True], timeout: Duration = ...
+    ) -> UpgradeReport: ...
+    @overload
+    def upgrade(
+        self, machine: ClassOf[Any], *, ignore_unreachable: bool = ..., dry_run: bool, timeout: Duration = ...
+    ) -> int | UpgradeReport: ...
     @normalize_arguments
     @deadline_from_timeout_argument
     @not_in_workflows
@@ -322,8 +341,9 @@ class Cluster(GroupActors):
         machine: ClassOf[Any],
         *,
         ignore_unreachable: bool = False,
+        dry_run: bool = False,
         timeout: Duration = 120.0,
-    ) -> int:
+    ) -> int | UpgradeReport:
         """Replace the class without downtime, and return its version, which is 1 after the first upgrade.
 
         On every node, earlier calls run on the old class and later calls on the new one. The new class inherits the
@@ -331,23 +351,31 @@ class Cluster(GroupActors):
         object and must be deterministic like a command. Every node first tests the migration on a copy of its state. To
         call new methods, `connect` again. To roll back, upgrade to the old class.
 
+        An upgrade logs what it has changed as a warning. With ``dry_run``, it stops after the test, changes nothing,
+        and returns an `UpgradeReport`.
+
         If the group is stuck on a poison command, the new class applies that command. If it is a shard, the whole
         object is upgraded; see `ShardedCluster.upgrade`.
 
-        Raises UpgradeFailed, with nothing changed, if the class cannot be loaded, its migration raises, another upgrade
-        is in progress, or a node is unreachable and ``ignore_unreachable`` is False. After a CommandTimeout, the
-        upgrade may still take effect.
+        Raises UpgradeFailed, with nothing changed, if the class cannot be loaded, its migration raises, its first
+        marked command would hide other methods, another upgrade is in progress, or a node is unreachable and
+        ``ignore_unreachable`` is False. After a CommandTimeout, the upgrade may still take effect.
         """
         self.refresh()
         cls, is_stuck = unwrap_user_class(machine), poison_commands.is_stuck(self.quick_reports())
         if is_shard(self.name) or self._shard_count > 1:
             number = shard_number_of(self.name) if is_shard(self.name) else 0
-            version = self._whole_object()._all_shards()._upgrade(cls, ignore_unreachable, number)
+            result = self._whole_object()._all_shards()._upgrade(cls, ignore_unreachable, dry_run, number)
         else:
-            upgrade = poison_commands.upgrade_stuck_group if is_stuck else upgrades.upgrade
-            version = upgrade(self, cls, ignore_unreachable=ignore_unreachable)
+            options = {"ignore_unreachable": ignore_unreachable, "dry_run": dry_run}
+            target = (
+                poison_commands.StuckTarget(self, **options)
+                if is_stuck
+                else upgrades.GroupTarget(self, self.leader_report(seconds_left())[0], **options)
+            )
+            result = upgrading.upgrade(target, cls, dry_run=dry_run)
         self._update_methods(newest_class_report(self.status()))
-        return version
+        return result
 
     @normalize_arguments
     @deadline_from_timeout_argument

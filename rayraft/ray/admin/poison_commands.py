@@ -7,9 +7,8 @@ the decision when it applies the command, including when it replays its log much
 import time
 from collections.abc import Sequence
 
+from rayraft.client.upgrading import upgrade_error
 from rayraft.errors import DamagedLog, LostDisk, NoQuorum, RayraftError, ReplayRefused, UpgradeFailed
-from rayraft.machine.api.decorators import marked_methods
-from rayraft.machine.code.classes import unpack_class
 from rayraft.machine.wire.requests import Status
 from rayraft.raft.quorum import majority
 from rayraft.raft.repairs import Repair
@@ -24,7 +23,7 @@ from rayraft.ray.admin.deadlines import (
     seconds_left,
 )
 from rayraft.ray.admin.group import GroupActors, newest_class_report, newest_leader, serving_leader
-from rayraft.ray.admin.upgrades import non_witness_members, upgrade_error, with_new_attributes
+from rayraft.ray.admin.upgrades import GroupTarget, non_witness_members
 from rayraft.ray.reports import (
     Reports,
     nodes_in_slow_command,
@@ -119,31 +118,35 @@ def skip_command(
     return stuck
 
 
-def upgrade_stuck_group(cluster: GroupActors, cls: type, *, ignore_unreachable: bool) -> int:
-    """Upgrade to ``cls`` and apply the command that all nodes are stuck on. Return the new class version.
+class StuckTarget(GroupTarget):
+    """A group whose nodes are all stuck on a command, which the new class applies. Raises as `skip_command` does.
 
-    A regular upgrade cannot help, because it is a command queued behind the stuck one. Raises the same errors as
-    `skip_command`. Raises UpgradeFailed, with nothing changed, if a node cannot load the class or migrate its state.
+    A regular upgrade cannot help, because it is a command queued behind the stuck one.
     """
-    marked_methods(cls)
-    _, members = _wait_until_all_stuck(cluster)
-    return repair_by_upgrade(
-        cluster, with_new_attributes(cluster, cls, min(members)), ignore_unreachable=ignore_unreachable
-    )
 
+    def __init__(self, cluster: GroupActors, *, ignore_unreachable: bool, dry_run: bool = False) -> None:
+        _wait_until_all_stuck(cluster)
+        report = newest_class_report(cluster.quick_reports())
+        super().__init__(cluster, report, ignore_unreachable=ignore_unreachable, dry_run=dry_run)
 
-def dry_run_on_stuck_group(cluster: GroupActors, packed: bytes) -> tuple[Stuck, int]:
-    """Try the class on every reachable member. Return the stuck command and the current class version."""
-    stuck, members = _wait_until_all_stuck(cluster)
-    versions = gather({node: cluster.actor(node).prepare_upgrade.remote(packed) for node in members})
-    if failed := errors_by_node(versions):
-        raise upgrade_error(min(failed), unpack_class(packed).name, failed[min(failed)])
-    return stuck, int(max(versions.values()))
+    def try_class(self, packed: bytes) -> int:
+        return self.try_while_stuck(packed)[1]
+
+    def try_while_stuck(self, packed: bytes) -> tuple[Stuck, int]:
+        """Try the class on every reachable member. Return the stuck command and the current class version."""
+        stuck, members = _wait_until_all_stuck(self._cluster)
+        versions = self._try_on(members, packed)
+        if failed := errors_by_node(versions):
+            raise upgrade_error(min(failed), packed, failed[min(failed)])
+        return stuck, int(max(versions.values()))
+
+    def commit(self, replaces: int, packed: bytes) -> int:
+        return repair_by_upgrade(self._cluster, packed, ignore_unreachable=self._ignore_unreachable)
 
 
 def repair_by_upgrade(cluster: GroupActors, packed: bytes, *, ignore_unreachable: bool) -> int:
-    """Like `upgrade_stuck_group`, for a packed class."""
-    stuck, replaces = dry_run_on_stuck_group(cluster, packed)
+    """Upgrade to a packed class, and apply the command that all nodes are stuck on. Return the new class version."""
+    stuck, replaces = StuckTarget(cluster, ignore_unreachable=ignore_unreachable).try_while_stuck(packed)
     _repair(cluster, stuck, Repair(stuck.index, upgrade=packed), ignore_unreachable=ignore_unreachable)
     if (version := newest_class_report(cluster.status()).version) <= replaces:
         raise UpgradeFailed(

@@ -4,17 +4,19 @@ from collections.abc import Sequence
 from contextlib import closing
 from typing import Any
 
+from rayraft.client.upgrading import log_report, try_upgrade
 from rayraft.errors import NoQuorum, UpgradeFailed
 from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.code.classes import attach_sources
 from rayraft.machine.code.fingerprint import fingerprint_class
 from rayraft.machine.pickling.by_value import dumps_without_source
-from rayraft.machine.sharding.rollout import rollout_of, with_rollout
 from rayraft.machine.sharding.routing_table import ROUTING_TABLE, decode_table
+from rayraft.machine.upgrade_report import UpgradeReport
 from rayraft.ray.admin import poison_commands, upgrades
 from rayraft.ray.admin.actors import map_concurrently
 from rayraft.ray.admin.deadlines import independent_deadline, seconds_left
 from rayraft.ray.admin.group import GroupActors, newest_class_report
+from rayraft.ray.discovery.names import object_name_of
 from rayraft.ray.sharding.sender import CommandSender
 from rayraft.ray.spec import NodeReport
 from rayraft.sharding import upgrading
@@ -27,10 +29,15 @@ LEADER_TIMEOUT_SECONDS = 120.0  # so that a long operation, such as a reshard, r
 
 
 def upgrade_shards(
-    groups: Sequence[GroupActors], cls: type, *, ignore_unreachable: bool, addressed: int | None = None
-) -> int:
-    """Upgrade an object, given all its shards, and return the class version."""
-    upgrades.check_class(cls)
+    groups: Sequence[GroupActors],
+    cls: type,
+    *,
+    ignore_unreachable: bool,
+    dry_run: bool = False,
+    addressed: int | None = None,
+) -> int | UpgradeReport:
+    """Upgrade an object, given all its shards, and return the class version. A ``dry_run`` returns its report."""
+    marked_methods(cls)
     sources = upgrades.sources_of(attach_sources(dumps_without_source((cls, (), {})), cls, (), {}))
     reports = [report for report, _ in map_concurrently(_class_report, groups)]
     nodes = [(group, report.node_id) for group, report in zip(groups, reports, strict=True)]
@@ -43,8 +50,13 @@ def upgrade_shards(
         ClassCode(cls.__name__, marked_methods(cls), fingerprint_class(cls, modules, sources).parts),
         any(upgrades.stored_class_differences(group, node, cls, strict=False) for group, node in newest),
     )
-    executor = UpgradeExecutor(groups, cls, modules, ignore_unreachable=ignore_unreachable)
-    return executor.run(upgrading.upgrade(new, addressed=addressed))
+    executor = UpgradeExecutor(groups, cls, modules, ignore_unreachable=ignore_unreachable, dry_run=dry_run)
+    version = executor.run(upgrading.upgrade(new, addressed=addressed, dry_run=dry_run))
+    first_report = next(iter(executor.reports), UpgradeReport())
+    if dry_run:
+        return first_report
+    log_report(object_name_of(groups[0].name), cls, first_report)
+    return version
 
 
 def has_unfinished_upgrade(groups: Sequence[GroupActors]) -> bool:
@@ -79,6 +91,7 @@ class UpgradeExecutor:
         modules: Sequence[str] = (),
         *,
         ignore_unreachable: bool = False,
+        dry_run: bool = False,
     ) -> None:
         self._groups, self._cls, self._modules, self._ignore_unreachable = (
             groups,
@@ -86,7 +99,8 @@ class UpgradeExecutor:
             list(modules),
             ignore_unreachable,
         )
-        self._timeout_s = seconds_left()
+        self._dry_run, self._timeout_s = dry_run, seconds_left()
+        self.reports: list[UpgradeReport] = []  # one for each shard on which the given class was tried
 
     def run(self, plan: Plan[Value]) -> Value:
         return run_plan(plan, self.execute)
@@ -127,14 +141,17 @@ class UpgradeExecutor:
 
     def _try(self, group: GroupActors, operation: TryUpgrade) -> bytes:
         report, is_stuck = _class_report(group)
+        options = {"ignore_unreachable": self._ignore_unreachable or operation.is_committed, "dry_run": self._dry_run}
+        target = (
+            poison_commands.StuckTarget(group, **options)
+            if is_stuck
+            else upgrades.GroupTarget(group, report, **options)
+        )
         cls = None if operation.is_committed else self._cls
-        packed = upgrades.add_new_attributes(group, operation.packed, report.node_id, cls)
-        packed = with_rollout(packed, rollout_of(operation.packed))
-        if is_stuck:
-            poison_commands.dry_run_on_stuck_group(group, packed)
-        else:
-            upgrades.dry_run(group, packed, cls, ignore_unreachable=self._ignore_unreachable or operation.is_committed)
-        return packed
+        trial = try_upgrade(target, operation.packed, cls, with_diff=self._dry_run and not self.reports)
+        if cls is not None or self._dry_run:
+            self.reports.append(trial.report)
+        return trial.packed
 
     def _apply(self, group: GroupActors, operation: ApplyUpgrade) -> int:
         if poison_commands.is_stuck(group.quick_reports()):

@@ -8,12 +8,12 @@ import cloudpickle
 import pytest
 
 import rayraft
+from rayraft.client.upgrading import add_new_attributes
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.code.classes import load_class, pack_class
 from rayraft.machine.code.migration import new_attributes
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.wire.requests import WHOLE_STATE_RULES
-from rayraft.ray.admin import upgrades
 from rayraft.ray.startup.stored_code import describe_upgrade
 from rayraft.testing import Sandbox
 from rayraft.versions import __version__
@@ -21,7 +21,7 @@ from tests.machine.support import ask, restored, run, saved
 from tests.sharding.test_attributes import KEYS, Object
 
 pytestmark = pytest.mark.usefixtures("latest_rules")
-GROUP: Any = SimpleNamespace(name="conn")
+GROUP: Any = SimpleNamespace(name="conn", node=1, ask=None)
 
 
 class Stored(rayraft.KeyValue):
@@ -97,19 +97,19 @@ def machine(monkeypatch: pytest.MonkeyPatch) -> ObjectMachine:
     run(machine, "order", "a")
     founding = cloudpickle.dumps((Stored, (), {}))
 
-    def ask_node(cluster: Any, node: int, method: str, packed: bytes) -> Any:
+    def ask_node(operation: str, packed: bytes) -> Any:
         found = new_attributes(machine.instance.obj, load_class(packed), founding)
         for cls, constructor in CONSTRUCTORS.items():  # loading a class in the driver's process removes its source
             monkeypatch.setattr(cls, "__init__", constructor)
         return found
 
-    monkeypatch.setattr(upgrades, "ask_node", ask_node)
+    monkeypatch.setattr(GROUP, "ask", ask_node)
     return machine
 
 
 def upgraded(machine: ObjectMachine, cls: type) -> dict[str, Any]:
     """Upgrade as `start` does, and return the subclass's attributes after another command and a restart."""
-    packed = upgrades.add_new_attributes(GROUP, pack_class(cls), 1, cls)
+    packed, _ = add_new_attributes(GROUP, pack_class(cls), cls)
     machine.upgrades.dry_run(machine.upgrades.pickled_state(cls), packed)
     run(machine, UPGRADE_COMMAND, 0, packed, True)
     run(machine, "order", "b")
@@ -136,9 +136,7 @@ def test_new_methods_get_their_own_form_of_the_state(machine: ObjectMachine, cls
     assert upgraded(machine, cls) == {"n": 2, "db": True}
 
 
-def test_the_warning_about_a_new_attribute_allows_for_a_migration(
-    machine: ObjectMachine, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_the_warning_about_a_new_attribute_allows_for_a_migration(caplog: pytest.LogCaptureFixture) -> None:
     class Counted(Stored):
         def __init__(self) -> None:
             super().__init__()
@@ -150,7 +148,9 @@ def test_the_warning_about_a_new_attribute_allows_for_a_migration(
             new.__dict__.update(old.__dict__, count=5)
             return new
 
-    upgrades.add_new_attributes(GROUP, pack_class(Counted), 1, Counted)
+    with Sandbox() as sandbox:
+        handle: Any = sandbox.start(Stored)
+        handle.cluster.upgrade(Counted)
     assert "unless a migration sets them: count = 0" in caplog.text
 
 

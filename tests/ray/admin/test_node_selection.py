@@ -189,15 +189,10 @@ def test_upgrade_limits_its_snapshot_wait_to_part_of_the_deadline(monkeypatch: p
     waited: list[float] = []
     done = SimpleNamespace(result=lambda timeout_s: 1)
     client = SimpleNamespace(command=lambda call, timeout_s: done, close=lambda: None)
-    monkeypatch.setattr(upgrades, "dry_run", lambda *_, ignore_unreachable: 0)
-    monkeypatch.setattr(upgrades, "with_new_attributes", lambda *_: pack_class(KeyValue))
     monkeypatch.setattr(upgrades, "new_client", lambda *_: client)
-    cluster = SimpleNamespace(
-        name="g", nodes=[1, 2, 3], actor=lambda node: None, leader=lambda timeout_s: 1, take_snapshot=waited.append
-    )
-    cluster.quick_reports = dict
+    cluster = SimpleNamespace(nodes=[1, 2, 3], take_snapshot=waited.append)
     with deadlines.deadline(30.0):
-        assert upgrades.upgrade(cast("Any", cluster), KeyValue, ignore_unreachable=False) == 1
+        assert upgrades.commit_upgrade(cast("Any", cluster), 0, pack_class(KeyValue)) == 1
     assert 0 < waited[0] <= 10.0
 
 

@@ -60,6 +60,8 @@ def test_start_finishes_or_corrects_an_upgrade_that_reached_only_some_shards(opt
     handle: Any = rayraft.start(bank(1), shards=2, **options)
     for account in ACCOUNTS:
         handle.put(account, 5)
+    assert "euros" in handle.cluster.upgrade(bank(10, lambda euros: euros * 10), dry_run=True).edited
+    assert [group.leader_report(60)[0].version for group in handle.cluster] == [0, 0]
     with pytest.MonkeyPatch.context() as patch:
         before_second_shard(patch, lambda: 1 / 0)
         with pytest.raises(ZeroDivisionError):

@@ -1,0 +1,124 @@
+"""Describe what an upgrade changes, and refuse one that hides methods by accident. None of this is part of the log."""
+
+import difflib
+import inspect
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+
+from rayraft.errors import UpgradeFailed
+from rayraft.machine.api.decorators import marked_methods, marks_a_command
+from rayraft.machine.code.classes import shipped_sources
+from rayraft.machine.code.fingerprint import edited_parts, fingerprint_class
+from rayraft.machine.code.initial_values import ignored_initial_values
+from rayraft.machine.code.modules import Sources, is_trusted
+from rayraft.machine.code.remedies import generate_migration_hook
+from rayraft.machine.instance import Instance
+from rayraft.util.text import printable_lines
+from rayraft.versions import between_versions
+
+
+@between_versions
+@dataclass(frozen=True)
+class UpgradeReport:
+    """What an upgrade would change. Print it to see everything."""
+
+    added: tuple[str, ...] = ()  # the methods that become callable
+    edited: tuple[str, ...] = ()  # the other methods that differ, and the functions, classes and values that they use
+    removed: tuple[str, ...] = ()  # the methods that are no longer callable
+    # The `repr` of the value that each new attribute gets, unless a migration sets it.
+    new_attributes: dict[str, str] = field(default_factory=dict)
+    # The `repr` of each edited initial value that has no effect on the stored attribute.
+    ignored_values: dict[str, str] = field(default_factory=dict)
+    migration: str = ""  # the source of a migration that would apply ``ignored_values``
+    diff: str = ""  # a unified diff from the stored source to the new one
+
+    def __str__(self) -> str:
+        return printable_lines("\n".join(self._lines()))
+
+    def _lines(self) -> Iterator[str]:
+        lists = {
+            "Added methods": self.added,
+            "Edited": self.edited,
+            "No longer callable": self.removed,
+            "New attributes, unless a migration sets them": _assignments(self.new_attributes),
+            "Edited initial values that do not affect the stored ones": _assignments(self.ignored_values),
+        }
+        yield from (f"{title}: {', '.join(items)}" for title, items in lists.items() if items)
+        if self.migration:
+            yield "To overwrite the stored values, upgrade with this in the class, or merge it with a new migration:"
+            yield f"\n{self.migration}"
+        if self.diff:
+            yield f"\n{self.diff}"
+
+
+def _assignments(values: dict[str, str]) -> tuple[str, ...]:
+    return tuple(f"{name} = {value}" for name, value in values.items())
+
+
+def compare_methods(old_methods: Collection[str], cls: type, *, was_marked: bool) -> UpgradeReport:
+    """Raise UpgradeFailed if ``cls`` hides methods by marking a command, which the old class ``was_marked`` without."""
+    methods = marked_methods(cls)
+    removed = sorted({*old_methods} - {*methods})
+    hidden = [name for name in removed if inspect.isroutine(inspect.getattr_static(cls, name, None))]
+    if hidden and marks_a_command(cls) and not was_marked:
+        raise UpgradeFailed(
+            f"the new {cls.__name__} marks its first command, so its unmarked methods could no longer be called: "
+            f"{', '.join(hidden)}. Mark each with @rayraft.command or @rayraft.query. To hide one on purpose, begin "
+            "its name with an underscore, or mark it now and remove the decorator in the next upgrade"
+        )
+    return UpgradeReport(added=tuple(sorted({*methods} - {*old_methods})), removed=tuple(removed))
+
+
+def describe_upgrade(instance: Instance, packed: bytes, founding: bytes) -> UpgradeReport:
+    """Compare a node's class with the one in ``packed``. ``founding`` is the pickled initial class with its arguments.
+
+    The report lacks what the client adds: the new attributes and the diff. Raises UpgradeFailed or ClassNotLoadable.
+    """
+    old, new = instance.loaded_class, instance.load_packed_class(packed)
+    report = compare_methods(instance.marks, new.cls, was_marked=marks_a_command(old.cls))
+    if is_trusted(new.cls):
+        return report
+    edited = [part for part in _edited_parts(old.cls, new.cls) if part not in (*report.added, *report.removed)]
+    report = replace(report, edited=tuple(edited))
+    with suppress(Exception):  # the group's arguments may not fit a constructor, which is no obstacle to an upgrade
+        if values := ignored_initial_values(instance.obj, old, new, founding):
+            report = replace(report, ignored_values=values, migration=generate_migration_hook(new.cls, [*values]))
+    return report
+
+
+def _edited_parts(old: type, new: type) -> list[str]:
+    modules = _own_sources(old) | _own_sources(new)
+    before, after = (fingerprint_class(cls, modules, _own_sources(cls)).parts for cls in (old, new))
+    if old.__name__ not in after:  # the class was renamed
+        before = {_renamed(part, old, new): hashes for part, hashes in before.items()}
+    return sorted({part.removeprefix(f"{new.__name__}.") for part in edited_parts(before, after)})
+
+
+def _renamed(part: str, old: type, new: type) -> str:
+    owner, dot, member = part.partition(".")
+    return f"{new.__name__}{dot}{member}" if owner == old.__name__ else part
+
+
+def _own_sources(cls: type) -> Sources:
+    return _without_built_in(shipped_sources(cls))
+
+
+def _without_built_in(sources: Sources) -> Sources:
+    return {name: source for name, source in sources.items() if not name.startswith("rayraft.")}
+
+
+def source_diff(old: Sources, new: Sources) -> str:
+    """Return a unified diff of the user's modules. Of a script, only the statements that are stored are compared."""
+    lines: list[str] = []
+    for name in sorted(_without_built_in(old | new)):
+        before, after = (_lines_of(sources, name) for sources in (old, new))
+        lines += difflib.unified_diff(before, after, f"{name} (stored)", f"{name} (new)", lineterm="")
+    return "\n".join(lines)
+
+
+def _lines_of(sources: Sources, module: str) -> list[str]:
+    source = sources.get(module)
+    if source is None:
+        return []
+    return [f"# too large to store; its hash is {source.hash}"] if source.text is None else source.text.splitlines()
