@@ -339,7 +339,6 @@ def test_rayraft_registers_no_pytest_plugin_entry_point() -> None:
 def test_example_tests_in_the_testing_guide_pass_without_starting_ray(tmp_path: Path) -> None:
     for block in blocks(ROOT / "docs/guides/testing.md"):
         if block.title:
-            (tmp_path / block.title).parent.mkdir(exist_ok=True)
             (tmp_path / block.title).write_text(block.text)
     (tmp_path / "test_z.py").write_text("import ray\n\ndef test_no_ray():\n    assert not ray.is_initialized()\n")
     command = [sys.executable, "-m", "pytest", "-q", "-W", "error", "-p", "no:cacheprovider", str(tmp_path)]

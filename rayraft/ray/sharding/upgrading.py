@@ -29,14 +29,25 @@ LEADER_TIMEOUT_SECONDS = 120.0  # so that a long operation, such as a reshard, r
 
 
 def upgrade_shards(
-    groups: Sequence[GroupActors],
-    cls: type,
-    *,
-    ignore_unreachable: bool,
-    dry_run: bool = False,
-    addressed: int | None = None,
-) -> int | UpgradeReport:
-    """Upgrade an object, given all its shards, and return the class version. A ``dry_run`` returns its report."""
+    groups: Sequence[GroupActors], cls: type, *, ignore_unreachable: bool, addressed: int | None = None
+) -> int:
+    """Upgrade an object, given all its shards, and return the class version."""
+    version, report = _run_upgrade(groups, cls, ignore_unreachable, addressed, dry_run=False)
+    log_report(object_name_of(groups[0].name), cls, report)
+    return version
+
+
+def rehearse_on_shards(
+    groups: Sequence[GroupActors], cls: type, *, ignore_unreachable: bool, addressed: int | None = None
+) -> UpgradeReport:
+    """Like `upgrade_shards`, but only try the class."""
+    return _run_upgrade(groups, cls, ignore_unreachable, addressed, dry_run=True)[1]
+
+
+def _run_upgrade(
+    groups: Sequence[GroupActors], cls: type, ignore_unreachable: bool, addressed: int | None, *, dry_run: bool
+) -> tuple[int, UpgradeReport]:
+    """Return the class version, and the report of the first shard on which the class was tried."""
     marked_methods(cls)
     sources = upgrades.sources_of(attach_sources(dumps_without_source((cls, (), {})), cls, (), {}))
     reports = [report for report, _ in map_concurrently(_class_report, groups)]
@@ -52,11 +63,7 @@ def upgrade_shards(
     )
     executor = UpgradeExecutor(groups, cls, modules, ignore_unreachable=ignore_unreachable, dry_run=dry_run)
     version = executor.run(upgrading.upgrade(new, addressed=addressed, dry_run=dry_run))
-    first_report = next(iter(executor.reports), UpgradeReport())
-    if dry_run:
-        return first_report
-    log_report(object_name_of(groups[0].name), cls, first_report)
-    return version
+    return version, next(iter(executor.reports), UpgradeReport())
 
 
 def has_unfinished_upgrade(groups: Sequence[GroupActors]) -> bool:
