@@ -1,4 +1,4 @@
-"""Keeping the leader in place during work that cannot be split into turns: a large command, result or message."""
+"""Keeping the leader in place during work that cannot be split into turns: an upgrade, or a large call or message."""
 
 from collections.abc import Callable
 from typing import Any
@@ -9,6 +9,7 @@ from rayraft.replica.queries.standby_thread import Standby
 from rayraft.replica.shared import Shared
 
 MAX_ELECTION_TIMEOUTS = 30  # work that takes longer counts as hung
+MAX_UPGRADE_ELECTION_TIMEOUTS = 600  # an upgrade has passed a dry run, and another leader would be just as slow
 
 
 def is_keepalive(message: AnyMessage) -> bool:
@@ -19,7 +20,8 @@ def is_keepalive(message: AnyMessage) -> bool:
 class Keepalive:
     """Sends heartbeats, or a follower's responses, from a standby thread while the node thread is in `run`.
 
-    1. The messages commit nothing, confirm no read and extend no lease. They only postpone elections.
+    1. The messages confirm no read and extend no lease. They postpone elections, and announce the commit index, so that
+       the followers apply a slow entry at the same time as the leader.
     2. The work touches only the state machine, so the standby thread has the transport to itself.
     3. A turn that calls `run` counts neither as silence of the other nodes nor as a sign of a slow leader.
     """
@@ -32,11 +34,21 @@ class Keepalive:
         self.has_run = False  # in this turn
         self.is_watching_result = False
         self._next_response_at = 0.0
+        self._max_timeouts = MAX_ELECTION_TIMEOUTS
         shared.machine.commands.on_result = self.watch_result
+        shared.machine.commands.on_upgrade = self._watch_upgrade
 
     def run[Value](self, work: Callable[..., Value], *args: Any) -> Value:
         self.has_run = True
         return self.watch(work, *args)
+
+    def run_between_turns[Value](self, work: Callable[..., Value], *args: Any) -> Value:
+        """Like `run`, but as a turn of its own, which must end before the next one checks the timeouts."""
+        began = self._clock()
+        try:
+            return self.run(work, *args)
+        finally:
+            self.end_turn(began)
 
     def watch[Value](self, work: Callable[..., Value], *args: Any) -> Value:
         """Like `run`, for work that is usually short: invariant 3 applies only if it turns out to be long."""
@@ -48,6 +60,10 @@ class Keepalive:
         if self._standby is not None:
             self.is_watching_result = True
             self._standby.begin(self._send_until_done)
+
+    def _watch_upgrade(self) -> None:
+        self._max_timeouts = MAX_UPGRADE_ELECTION_TIMEOUTS  # until the turn ends
+        self.watch_result(True)
 
     def end_result(self) -> None:
         assert self._standby is not None
@@ -72,21 +88,23 @@ class Keepalive:
 
     def _send_until_done(self, call: UserCall) -> None:
         config, self.has_run = self._raft.config, True
-        deadline = self._clock() + MAX_ELECTION_TIMEOUTS * config.election_timeout
-        while not call.has_ended() and self._clock() < deadline:
+        began = self._clock()
+        while not call.has_ended() and self._clock() < began + self._max_timeouts * config.election_timeout:
             self._send(self._messages())
             call.join(config.heartbeat_interval)
         call.join()
 
     def _messages(self) -> list[AnyMessage]:
         raft = self._raft
-        if raft.is_leader:
-            return [Heartbeat(raft.term, raft.id, node, commit=0) for node in raft.progress if node != raft.id]
+        if (leading := raft.leading) is not None:
+            followers = leading.progress.values()
+            return [Heartbeat(raft.term, raft.id, each.node, leading.take_commit_for(each)) for each in followers]
         # ``syncing`` keeps the leader from resending the entries that this node has yet to read.
         response = HeartbeatResponse(raft.term, raft.id, raft.leader, rules=raft.rules, syncing=True)
         return [] if raft.leader == NO_NODE else [response]
 
     def end_turn(self, turn_start: float) -> None:
         seconds, self.has_run = self._clock() - turn_start, False
+        self._max_timeouts = MAX_ELECTION_TIMEOUTS
         if seconds > self._raft.config.heartbeat_interval:
             self._raft.report_busy(seconds, self._clock())

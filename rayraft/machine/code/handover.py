@@ -10,7 +10,6 @@ The other attributes are copied and checked as usual. Until those checks have pa
 """
 
 import copyreg
-import io
 import sys
 import weakref
 from collections import Counter, OrderedDict, defaultdict, deque
@@ -30,6 +29,7 @@ from rayraft.machine.pickling.fidelity.reducer import has_state_reducer, state_r
 from rayraft.machine.pickling.fidelity.subclasses import PICKLING_HOOKS
 from rayraft.machine.pickling.recursion import PICKLE_PROTOCOL, dumping_state
 from rayraft.machine.pickling.state import object_state
+from rayraft.machine.pickling.yielding_reader import YieldingStream
 from rayraft.util.plain_trees import CONTAINER_TYPES, MAX_DEPTH, PLAIN_TYPES, plain_tree
 
 MIN_ITEMS = 10_000  # a smaller state is copied in a few milliseconds
@@ -172,7 +172,7 @@ def _is_worthwhile(chosen: Iterable[Parts]) -> bool:
 
 def _changeable_ids(state: dict[str, Any], owner: Any, variables: list[Any]) -> set[int]:
     """Return the IDs of the parts of ``variables``, and of all that a pickle of ``state`` includes."""
-    pickler = ExtendedPickler(io.BytesIO(), PICKLE_PROTOCOL)
+    pickler = ExtendedPickler(YieldingStream(), PICKLE_PROTOCOL)
     reducer = state_reducer([owner], lambda visit: lambda buffer: False, Losses())
     pickler.reducer_override = reducer  # type: ignore[method-assign, assignment]
     with dumping_state():

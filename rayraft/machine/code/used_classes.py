@@ -25,7 +25,7 @@ def classes_in_state(obj: Any) -> list[type]:
             code.extend(table.classes)
 
     with suppress(Exception):  # snapshots report a state that cannot be pickled
-        visit_objects(object_state(obj), visit)
+        visit_objects(object_state(obj), visit, lambda cls: False)
     return _reachable_classes(code)
 
 

@@ -1,6 +1,7 @@
-"""Read a large pickle without holding the GIL for long, so that the application's other threads keep running."""
+"""Read and write a large pickle without holding the GIL for long, so that the process's other threads keep running."""
 
 import io
+from pickle import PickleBuffer
 from typing import Any
 
 from rayraft.util.buffers import prefer_huge_pages
@@ -8,8 +9,14 @@ from rayraft.util.buffers import prefer_huge_pages
 CHUNK_BYTES = 4 << 20  # bytes per native call
 
 
-class _YieldingStream(io.BytesIO):
-    """The unpickler calls these methods for each frame, which lets Python switch threads."""
+class YieldingStream(io.BytesIO):
+    """The pickler and the unpickler call these methods for each frame, which lets Python switch threads."""
+
+    def write(self, data: Any, /) -> int:
+        view = PickleBuffer(data).raw()  # an array may be in Fortran order
+        for start in range(0, len(view), CHUNK_BYTES):
+            super().write(view[start : start + CHUNK_BYTES])
+        return len(view)
 
     def read(self, size: int | None = -1, /) -> bytes:
         return super().read(size)
@@ -23,7 +30,7 @@ class _YieldingStream(io.BytesIO):
 
 
 def gil_yielding_stream(data: bytes) -> io.BytesIO:
-    return _YieldingStream(data) if len(data) > CHUNK_BYTES else io.BytesIO(data)
+    return YieldingStream(data) if len(data) > CHUNK_BYTES else io.BytesIO(data)
 
 
 def contains_bytes(data: bytes, part: bytes) -> bool:

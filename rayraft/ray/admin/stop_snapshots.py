@@ -1,4 +1,7 @@
-"""Take snapshots before nodes stop, so that they replay nothing when they start, possibly with other packages."""
+"""Take snapshots before nodes stop, so that they replay nothing when they start, possibly with other packages.
+
+A class upgrade ends with such snapshots too.
+"""
 
 import logging
 import time
@@ -56,14 +59,7 @@ class StopSnapshots:
 
         Return whether all of that succeeded.
         """
-        self._is_unlimited = timeout_s == FOREVER
-        try:
-            with deadline(timeout_s):
-                problem = self._take(IDLE_SECONDS if self._is_unlimited else timeout_s, nodes, upload)
-        except WrongVersion:  # whose advice is to shut the group down
-            problem = "it runs an incompatible version of rayraft"
-        except RayraftError as error:
-            problem = str(error)
+        problem = self.take_quietly(timeout_s, nodes, upload=upload)
         statuses = self._final_statuses()
         warnings = dict(each for status in statuses for each in status.warnings)
         for warning in warnings.values():  # a short program may have had no reply since they were found
@@ -94,6 +90,17 @@ class StopSnapshots:
                 "is healthy, and without a timeout"
             )
         return not problem and not lost
+
+    def take_quietly(self, timeout_s: float, nodes: Collection[NodeId] | None = None, *, upload: bool = False) -> str:
+        """Like `take`, but without warnings. Return what failed, which is empty if nothing did."""
+        self._is_unlimited = timeout_s == FOREVER
+        try:
+            with deadline(timeout_s):
+                return self._take(IDLE_SECONDS if self._is_unlimited else timeout_s, nodes, upload)
+        except WrongVersion:  # whose advice is to shut the group down
+            return "it runs an incompatible version of rayraft"
+        except RayraftError as error:
+            return str(error)
 
     def _final_statuses(self) -> list[ReplicaStatus]:
         """Return the statuses, the leader's last. It is asked again, because verifying a snapshot compares states."""

@@ -2,6 +2,7 @@
 
 from collections import deque
 
+from rayraft.machine.user_code import is_user_code_running
 from rayraft.replica.fragmenting import Fragmenter
 from rayraft.replica.keepalive import Keepalive
 from rayraft.replica.log_sync import BackgroundSync
@@ -60,6 +61,8 @@ class StallMonitor:
 
     1. A large request or result excuses a slow turn, because it slows every node. It never excuses a slow sync.
     2. Leadership moves between two large requests, because the next leader would start an incomplete one over.
+    3. Nothing counts while user code on another thread competes for the GIL, as the dry run of an upgrade does on all
+       nodes. `QueryStalls` decides about a slow query.
     """
 
     def __init__(
@@ -129,9 +132,9 @@ class StallMonitor:
             self._counters.handed_over += 1
 
     def _record_stall(self, now: float, took: float) -> None:
+        if took <= self._watchdog.slow_turn_seconds or is_user_code_running():
+            return
         # All nodes flush and compact the same rows, so another leader would be just as slow.
-        if took > self._watchdog.slow_turn_seconds and not (
-            self._disk and self._disk.database.has_worked_in_background()
-        ):
+        if not (self._disk and self._disk.database.has_worked_in_background()):
             self._watchdog.record_turn(now, took)
             self._fragmenter.window.in_flight.clear()  # their delay says nothing about the network
