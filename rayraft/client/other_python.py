@@ -12,6 +12,7 @@ from typing import Any, NoReturn
 
 from rayraft.errors import BadCall, Unreadable
 from rayraft.machine.calls import (
+    BROADCAST_CALL,
     ENVELOPES,
     REJECTED_CALL,
     decode_msgpack_call,
@@ -28,7 +29,6 @@ from rayraft.machine.pickling.portable import (
 )
 from rayraft.machine.sealed import Sealed
 from rayraft.machine.sharding.routes import Route
-from rayraft.machine.sharding.shard import BROADCAST_CALL
 from rayraft.machine.wire.requests import pack_calls, unpack_calls
 
 

@@ -10,9 +10,9 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 
 from rayraft.client.process.process_exit import ExitStage, call_at_exit
-from rayraft.machine.calls import ENVELOPES, Raised, decode_msgpack_call
+from rayraft.machine.calls import BROADCAST_CALL, ENVELOPES, Raised, decode_msgpack_call
 from rayraft.machine.pickling.portable import first_string
-from rayraft.machine.sharding.shard import BROADCAST_CALL, Elsewhere
+from rayraft.machine.sharding.shard import Elsewhere
 from rayraft.machine.streamed_queries import from_streamed, is_streamed
 from rayraft.util.locks import new_lock
 from rayraft.util.per_process import PerProcess, current_process

@@ -6,11 +6,10 @@ from typing import Any, NamedTuple
 
 from rayraft.machine.api.context import APPLY_CONTEXT, QUERY_TIME
 from rayraft.machine.api.guards import GUARD_SUFFIX, NOT_READY
-from rayraft.machine.calls import ENVELOPES, KEYED_CALL_METHOD, Call, decode_msgpack_call
+from rayraft.machine.calls import BROADCAST_CALL, ENVELOPES, KEYED_CALL_METHOD, Call, decode_msgpack_call
 from rayraft.machine.checks.shallow import take_shallow_snapshot
 from rayraft.machine.hashing.linear import linear_digest
 from rayraft.machine.instance import Instance
-from rayraft.machine.sharding.shard import BROADCAST_CALL
 
 
 class GuardedCall(NamedTuple):

@@ -5,13 +5,13 @@ import random
 from typing import Any, NamedTuple
 
 from rayraft.errors import BadCall
-from rayraft.machine.calls import REJECTED_CALL, decode_results, encode_call, unwrap_result
+from rayraft.machine.calls import BROADCAST_CALL, REJECTED_CALL, decode_results, encode_call, unwrap_result
 from rayraft.machine.code.classes import with_new_attribute_values
 from rayraft.machine.code.migration import new_attributes
 from rayraft.machine.objects import UPGRADE_COMMAND
 from rayraft.machine.sharding.isolation.refusals import StrayCommand
 from rayraft.machine.sharding.rollout import rollout_of, with_rollout
-from rayraft.machine.sharding.shard import BROADCAST_CALL, THIS_SHARD_ONLY, Shard
+from rayraft.machine.sharding.shard import THIS_SHARD_ONLY, Shard
 from rayraft.machine.wire.requests import pack_calls
 from rayraft.ray.startup.initial_class import make_initial_machine
 from tests.machine.disk.support import FlakyEngine

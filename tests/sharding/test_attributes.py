@@ -7,13 +7,14 @@ import pytest
 
 import rayraft
 from rayraft import BadCall, BadConfiguration
-from rayraft.machine.calls import encode_call
+from rayraft.machine.calls import BROADCAST_CALL, encode_call
+from rayraft.machine.code.callers import CallerVersions
 from rayraft.machine.code.classes import pack_class
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.sharding.attributes.commands import MERGE_ATTRIBUTES, SEED_SHARD
 from rayraft.machine.sharding.manifest import decode_manifest
 from rayraft.machine.sharding.moves.commands import BEGIN_SENDING, DECIDE_MOVE
-from rayraft.machine.sharding.shard import BROADCAST_CALL, THIS_SHARD_ONLY
+from rayraft.machine.sharding.shard import THIS_SHARD_ONLY
 from rayraft.sharding import transfer
 from tests.machine.shards import Shards
 from tests.machine.support import run
@@ -126,6 +127,16 @@ def test_new_shard_has_the_effect_of_every_migration_but_no_counts(last: Any) ->
     assert (shards.order_all(), shards.machines[1].version) == ({700}, 2)
     listed = decode_manifest(shards.machines[0].services.shard.manifest).shard_ids
     assert listed == tuple(machine.services.shard.ids[1] for machine in shards.machines[:2])
+
+
+def test_new_shard_knows_the_edits_of_earlier_upgrades() -> None:
+    shards = Object(shop())
+    edits = [("models", "Item", {"title": 0}, {"name": 0}, ["title"], [])]
+    shards.upgrade(shop(tax=1))
+    shards.machines[0].services.caller_versions = CallerVersions(edits)
+    shards.reshard(2)
+    shards.restart()
+    assert shards.machines[1].services.caller_versions.saved() == edits
 
 
 def test_returning_shard_has_the_current_class_and_no_merged_values(monkeypatch: pytest.MonkeyPatch) -> None:

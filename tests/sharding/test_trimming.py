@@ -8,13 +8,13 @@ import pytest
 import rayraft
 from rayraft.errors import BadCall
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
-from rayraft.machine.calls import encode_call
+from rayraft.machine.calls import BROADCAST_CALL, encode_call
 from rayraft.machine.code.classes import pack_class
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.sharding.attributes import trimming
 from rayraft.machine.sharding.attributes.trimming import DROP_COPIES, FIND_COPIES
 from rayraft.machine.sharding.routes import initial_shard_for_key
-from rayraft.machine.sharding.shard import BROADCAST_CALL, THIS_SHARD_ONLY
+from rayraft.machine.sharding.shard import THIS_SHARD_ONLY
 from rayraft.machine.wire.requests import LATEST_RULES, TRIMMING_RULES
 from rayraft.sharding.trimming import trim_shards
 from tests.machine.shards import Shards

@@ -5,10 +5,12 @@ clock and random bytes, the values that the command gets next would differ betwe
 """
 
 import sys
-from types import FrameType
+from collections.abc import Callable
+from types import FrameType, FunctionType
+from typing import Any
 
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
-from rayraft.machine.wire.requests import AMBIENT_RULES
+from rayraft.machine.wire.requests import AMBIENT_RULES, FACTORY_RULES
 
 # Whatever these packages call is incidental to the command.
 _INCIDENTAL_PACKAGES = frozenset({"cloudpickle", "importlib", "logging", "warnings", "weakref"})
@@ -34,6 +36,19 @@ _READERS_OF_INSTALLATION = (_INCIDENTAL_PACKAGES - {"importlib"}) | {
     "threadpoolctl",
     "traceback",
 }
+
+
+def _call(function: Callable[..., Any], *args: Any) -> Any:
+    return function(*args)
+
+
+_call_from_script = FunctionType(_call.__code__, {"__name__": "__main__"})
+
+
+def call_for_user(function: Callable[..., Any], *args: Any) -> Any:
+    """Call a function that the user has chosen, such as ``uuid4`` as a default factory, as the user's code would."""
+    call = _call if APPLY_CONTEXT.predates(FACTORY_RULES) else _call_from_script
+    return call(function, *args)
 
 
 def is_in_current_command() -> bool:

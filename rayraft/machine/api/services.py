@@ -11,6 +11,7 @@ from rayraft.machine.api.change_feed import ChangeFeed
 from rayraft.machine.api.fences import Fences
 from rayraft.machine.api.timers import Timers, WithTimers
 from rayraft.machine.code.argument_classes import ArgumentClasses
+from rayraft.machine.code.callers import CallerVersions
 from rayraft.machine.disk.rows import RowStore
 from rayraft.machine.idempotency import IdempotencyKeys
 from rayraft.machine.pickling.global_generators import GlobalGenerators
@@ -41,6 +42,7 @@ class Services:
     __slots__ = (
         "_last_token",
         "argument_classes",
+        "caller_versions",
         "clock",
         "feed",
         "fences",
@@ -67,6 +69,7 @@ class Services:
         self.clock = EntryClock()
         self.time_zone = ""  # see `rayraft.machine.ambient.time_zone`; empty until a leader has logged it
         self.argument_classes = ArgumentClasses()
+        self.caller_versions = CallerVersions()
         self.generators = GlobalGenerators()
         self.fences = Fences()
         self.idempotency_keys = IdempotencyKeys()
@@ -138,6 +141,7 @@ class Services:
             "time_zone": self.time_zone,
             "generators": self.generators.saved(),
             "writers": sorted(self.writers),
+            "edits": self.caller_versions.saved(),
         }
         used: dict[str, Any] = {name: value for name, value in parts.items() if value}
         if self.initial_rows is not None:
@@ -162,6 +166,7 @@ class Services:
         self.initial_rows = used.get("initial_rows")
         self.writers = set(used.get("writers", ()))
         self.argument_classes.restore_from_snapshot(used.get("classes"))
+        self.caller_versions = CallerVersions(used.get("edits", ()))
         self.shard = Shard(used.get("shard", {}))
         return saved
 

@@ -33,7 +33,7 @@ from rayraft.machine.code.definition import STAMP_ATTRIBUTE
 from rayraft.machine.code.known_prefixes import KnownPrefixes
 from rayraft.machine.code.modules import MAIN_MODULE, is_trusted
 from rayraft.machine.pickling.argument_unpickler import ArgumentUnpickler
-from rayraft.machine.pickling.unpickling import ShippedClasses, load_without_prefix, needs_no_class_mapping
+from rayraft.machine.pickling.unpickling import CallFilter, ShippedClasses, load_without_prefix, needs_no_class_mapping
 from rayraft.machine.wire.requests import DEFINITION_RULES
 
 _MAX_KNOWN_IDS = 10_000
@@ -66,6 +66,7 @@ class ArgumentClasses:
         self._known_prefixes = KnownPrefixes()
         self._shipped = ShippedClasses()
         self._owner_name = ""
+        self._lists_objects: CallFilter | None = None
         self._find_in_state: Callable[[], Iterable[type]] = tuple
 
     def __len__(self) -> int:
@@ -74,9 +75,16 @@ class ArgumentClasses:
     def classes(self) -> list[type]:
         return [*self._classes.values()]
 
-    def bind(self, owner: type, shipped: ShippedClasses, find_in_state: Callable[[], Iterable[type]]) -> None:
+    def bind(
+        self,
+        owner: type,
+        shipped: ShippedClasses,
+        find_in_state: Callable[[], Iterable[type]],
+        lists_objects: CallFilter,
+    ) -> None:
         """Serve the group's class ``owner``. ``find_in_state`` returns the by-value classes that its object uses."""
         self._is_enabled = not is_trusted(owner)
+        self._lists_objects = lists_objects if self._is_enabled else None
         self._owner_name, self._shipped, self._find_in_state = owner.__name__, shipped, find_in_state
         self._update_call_names()
 
@@ -122,6 +130,7 @@ class ArgumentClasses:
     def _update_call_names(self) -> None:
         self._known_ids = {}
         self.call_names = copy(self._shipped)
+        self.call_names.lists_objects = self._lists_objects
         self.call_names.by_class_id = self._known_ids
         self._known_prefixes = KnownPrefixes()
         self.call_names.known_exports = self._known_prefixes.exports
@@ -149,7 +158,7 @@ class ArgumentClasses:
         return call
 
     def _load_exports(self, data: bytes) -> Any:
-        return self._load_whole(data, self.call_names, PickleOrigin.QUERY)
+        return tuple(self._load_whole(data, self.call_names, PickleOrigin.QUERY))
 
     def _load_whole(self, data: bytes | memoryview, names: ShippedClasses, origin: PickleOrigin) -> Any:
         unpickler = ArgumentUnpickler(data, names, self._known_class)

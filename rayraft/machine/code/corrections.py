@@ -10,8 +10,9 @@ from types import FunctionType
 from typing import Any
 
 from rayraft.machine.code.classes import LoadedClass, load_initial_class, not_loadable_error
+from rayraft.machine.code.former_names import class_key
 from rayraft.machine.code.modules import restoring_overlay
-from rayraft.machine.code.successors import class_key, shipped_classes
+from rayraft.machine.code.successors import shipped_classes
 from rayraft.machine.pickling.state import set_plain_state
 
 _LOADING_HOOKS = "__setstate__", "__init__"  # a ``__reduce__`` method makes pickle call the constructor

@@ -14,7 +14,7 @@ from rayraft.machine.code.canonical import canonical_classes
 from rayraft.machine.code.class_parts import ClassParts, as_pickled
 from rayraft.machine.code.classes import LoadedClass, code_of
 from rayraft.machine.code.fingerprint import code_digest
-from rayraft.machine.code.former_names import ModuleAndName, classes_by_former_name, former_names
+from rayraft.machine.code.former_names import ModuleAndName, class_key, classes_by_former_name, former_names
 from rayraft.machine.code.layout import declared_attributes
 from rayraft.machine.code.modules import MAIN_MODULE, is_user_module
 from rayraft.machine.hashing.digest import digest_of
@@ -32,11 +32,6 @@ class StoredClasses(NamedTuple):
     in_scripts: dict[str, str]  # by name: the `definition_digest` if the class is stored with the group's, or else ""
     in_code: frozenset[ModuleAndName] = frozenset()  # the classes that the group's class refers to
     of_arguments: frozenset[tuple[str, bytes]] = frozenset()  # the `_argument_version` of each class that calls stored
-
-
-def class_key(cls: type) -> ModuleAndName:
-    """Return the name by which pickles refer to a class. Pickling by value drops the enclosing scopes."""
-    return cls.__module__, cls.__name__ if cls.__module__ == MAIN_MODULE else cls.__qualname__
 
 
 def definition_digest(cls: type) -> str:

@@ -35,6 +35,7 @@ class ArgumentUnpickler(ClassMappingUnpickler):
         super().__init__(open_call(data), names.get)
         self._data, self._choose, self._new_id, self._identities = data, choose, new_id, identities
         self._keeps_memo = keeps_memo
+        self._names = names
         self.classes: dict[str, PickledClass] = {}
         self._built: dict[Hashable, type] = {}
         self._awaiting_state: dict[int, list[str]] = {}  # the IDs for each class, innermost last
@@ -44,7 +45,7 @@ class ArgumentUnpickler(ClassMappingUnpickler):
         value = super()._load_value()
         if self._keeps_memo:
             self._memo_copy = self.memo.copy()
-        return value
+        return self._with_objects(value, self._data, self._names, self.memo)
 
     def memo_positions(self, pairs: Iterable[tuple[Any, Any]]) -> dict[int, Any]:
         """Return the second object of each pair, under the position that the first had in the pickle's memo."""
@@ -56,7 +57,9 @@ class ArgumentUnpickler(ClassMappingUnpickler):
         """Load the pickle with other objects at some `memo_positions`."""
         if not replacements:
             return self.load()
-        return _ReplacingUnpickler(self._data, self.find_class, replacements).load()
+        unpickler = _ReplacingUnpickler(self._data, self.find_class, replacements)
+        value = unpickler.load()
+        return self._with_objects(value, self._data, self._names, unpickler.memo)
 
     def _create_class(self, skeleton: Skeleton) -> Any:
         class_id = skeleton.class_id

@@ -57,6 +57,12 @@ def prefix_of(data: bytes | memoryview, likely: bytes | None = None) -> bytes | 
     return data[:length] if after_length == pickle.POP else None
 
 
+def slots_of_classes(prefix: bytes) -> int:
+    """Return how many memo slots the classes take."""
+    *_, slots, _ = _NUMBERS.unpack_from(prefix, _NUMBERS_OFFSET)
+    return int(slots)
+
+
 def exports_pickle(prefix: bytes) -> bytes:
     """Return a pickle of the tuple of exports."""
     return prefix.removesuffix(pickle.POP) + pickle.STOP
@@ -64,8 +70,7 @@ def exports_pickle(prefix: bytes) -> bytes:
 
 def body_pickle(data: bytes | memoryview, prefix: bytes, exports: Sequence[Any]) -> bytes:
     """Return the pickle without its prefix, for a `ClassMappingUnpickler` that has the ``exports``."""
-    *_, slots, _ = _NUMBERS.unpack_from(prefix, _NUMBERS_OFFSET)
-    return _memo_filler(slots, len(exports)) + data[len(prefix) :]
+    return _memo_filler(slots_of_classes(prefix), len(exports)) + data[len(prefix) :]
 
 
 @lru_cache(maxsize=64)

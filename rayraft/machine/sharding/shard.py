@@ -9,7 +9,14 @@ import msgspec
 from rayraft.errors import BadCall, ClassNotLoadable
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.api.change_feed import Poll
-from rayraft.machine.calls import FENCED_CALL_METHOD, KEYED_CALL_METHOD, Call, decode_msgpack_call, load_call
+from rayraft.machine.calls import (
+    BROADCAST_CALL,
+    FENCED_CALL_METHOD,
+    KEYED_CALL_METHOD,
+    Call,
+    decode_msgpack_call,
+    load_call,
+)
 from rayraft.machine.code.classes import not_loadable_error
 from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.sharding.moves.state import MoveState
@@ -28,7 +35,6 @@ from rayraft.machine.wire.requests import ACTOR_RULES, STREAMED_QUERY_RULES
 if TYPE_CHECKING:
     from rayraft.machine.formats.moves import SlotIndex
 
-BROADCAST_CALL: Final = "__rayraft_every__"  # wraps a call to all shards: [BROADCAST, last move number, call]
 THIS_SHARD_ONLY: Final = -1  # as the move number: run the call on whichever keys this shard owns
 STALE_BROADCAST_CALL: Final = "__rayraft_late__"  # replaces a broadcast call if keys have moved since it was routed
 FOREIGN_KEY_REASON: Final = (

@@ -301,7 +301,7 @@ def test_calls_get_the_classes_of_the_group(stored: Any, script: Any) -> None:
     names = shipped(script, "Job")
     assert loads_call(stored["call"], names) == ("add", (script.Job("a"),), {})
     classes = ArgumentClasses()
-    classes.bind(Shelf, shipped(script, "Job", "Helper"), tuple)
+    classes.bind(Shelf, shipped(script, "Job", "Helper"), tuple, lambda data: False)
     assert classes.loads(stored["call"], PickleOrigin.STORED_DATA) == ("add", (script.Job("a"),), {})
 
 

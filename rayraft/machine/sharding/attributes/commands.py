@@ -9,6 +9,7 @@ from zlib import crc32
 import msgspec
 
 from rayraft.errors import BadCall
+from rayraft.machine.code.callers import CallerVersions
 from rayraft.machine.code.classes import LoadedClass, Upgraded
 from rayraft.machine.code.layout import attributes_of
 from rayraft.machine.instance import Instance
@@ -161,7 +162,8 @@ class AttributeCommands:
             # Leaving out the live values lets the object take back a queue that ``__getstate__`` drains and replaces.
             new = {name: each for name, each in values.items() if each is not own.get(name, MISSING)}
             state = dump_without_rows(instance.obj, new, changes.initial.objects if changes.hidden else ())
-            return msgspec.msgpack.encode((*instance.last_upgrade, state, dumps(in_class)))
+            edits = instance.services.caller_versions.saved()  # none while a node runs 3.0.0, which expects four items
+            return msgspec.msgpack.encode((*instance.last_upgrade, state, dumps(in_class), *edits))
 
     def read_attributes(self) -> bytes:
         with naming_errors(self._instance, "sent to another shard"):
@@ -188,12 +190,13 @@ class AttributeCommands:
         is_current = shard.last_move == last_move and table_version > shard.vacant_since
         if is_current and not self._has_keys() and crc32(data) == checksum:
             if data:
-                version, packed, state, in_class = msgspec.msgpack.decode(data)
+                version, packed, state, in_class, *edits = msgspec.msgpack.decode(data)
                 loaded = instance.load_packed_class(packed) if version else instance.initial_class
                 with naming_errors(self._instance, "loaded in a new shard"):
                     obj, inherited = load_copy(loaded, state), loads(in_class, loaded.names)
                 self._adopt(loaded, Upgraded(version, packed), obj)
                 instance.class_state.inherit_values(inherited)
+                instance.services.caller_versions = CallerVersions(edits)
             shard.vacant_since, shard.stray_write = table_version, None
         return shard.vacant_since == table_version
 

@@ -10,8 +10,7 @@ from rayraft.errors import BadCall
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.code.argument_classes import PickleOrigin
 from rayraft.machine.code.fingerprint import code_digest
-from rayraft.machine.code.former_names import ModuleAndName
-from rayraft.machine.code.successors import class_key
+from rayraft.machine.code.former_names import ModuleAndName, class_key
 from rayraft.machine.hashing.digest import digest_of
 from rayraft.machine.hashing.enums import enum_by_name
 from rayraft.machine.pickling.fidelity.identity import Owner, existing_owner
