@@ -15,10 +15,9 @@ from rayraft.machine.code.modules import Sources, is_trusted
 from rayraft.machine.code.remedies import generate_migration_hook
 from rayraft.machine.instance import Instance
 from rayraft.util.text import printable_lines
-from rayraft.versions import between_versions
 
 
-@between_versions
+# Nodes send the fields as a plain tuple, so add new ones at the end.
 @dataclass(frozen=True)
 class UpgradeReport:
     """What an upgrade would change. Print it to see everything."""

@@ -47,10 +47,10 @@ class Blueprint:
         return self._current_class.cls
 
     @property
-    def can_replay(self) -> bool:
-        """False once the test has imported the next version, whose names the methods of this one may now see."""
+    def is_outdated(self) -> bool:
+        """Whether the test has imported another version, whose names the methods of this one may now see."""
         modules = self._current_class.names.overlay
-        return isinstance(modules, OwnModules) and not modules.is_outdated()
+        return isinstance(modules, OwnModules) and modules.is_outdated()
 
     @property
     def is_builtin(self) -> bool:

@@ -34,8 +34,8 @@ class LocalGroup:
 
     def __init__(self, name: str, blueprint: Blueprint, clock: SandboxClock, *, verify: bool) -> None:
         self.name, self.blueprint = name, blueprint
+        self._verify = verify
         self._describe_class()
-        self._verifies = verify
         self._clock = clock
         self.run_host = LocalWorkers(clock, self.connect)
         self._registry_key = secrets.token_hex(8)
@@ -52,10 +52,10 @@ class LocalGroup:
         self.queries = frozenset(marks) - self.commands
         self.sealed = call_metadata(cls, marks)
         self.summary = f"{cls.__name__} on 1 node in a sandbox"
+        self.should_verify_replay = self._verify and not self.blueprint.is_builtin
 
-    @property
-    def should_verify_replay(self) -> bool:
-        return self._verifies and not self.blueprint.is_builtin and self.blueprint.can_replay
+    def _verifies_replay(self) -> bool:
+        return self.should_verify_replay and not (self._clock.has_seen_fakes or self.blueprint.is_outdated)
 
     def connect(self, timeout_s: float = DEFAULT_TIMEOUT_S, config: ClientConfig | None = None) -> Handle:
         """Return a handle with its own client."""
@@ -105,9 +105,9 @@ class LocalGroup:
     def restart(self) -> None:
         with replica_execution_context():
             try:
-                self.node.restart(verify=self.should_verify_replay and not self._clock.has_seen_fakes)
+                self.node.restart(verify=self._verifies_replay())
             except StateDiverged:
-                self._verifies = False  # report it only once
+                self.should_verify_replay = False  # report it only once
                 raise
 
     def close(self) -> None:
@@ -125,7 +125,7 @@ class LocalGroup:
             if (thread := client.thread.started) is not None and thread is not threading.current_thread():
                 thread.join(THREAD_EXIT_SECONDS)
         try:
-            if self.should_verify_replay and not (has_failed or self._clock.has_seen_fakes):
+            if self._verifies_replay() and not has_failed:
                 with replica_execution_context():
                     self.node.verify_replay()
         finally:

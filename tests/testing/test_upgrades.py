@@ -166,6 +166,7 @@ def test_only_edits_that_the_stored_object_misses_are_reported(sandbox: Sandbox)
     built = len(vars(old)["built"])
     report = handle.cluster.upgrade(worker(**same, recent=lambda _: deque(maxlen=2), limit=lambda _: 2), dry_run=True)
     assert report.ignored_values == {"recent": "deque([], maxlen=2)"}
+    handle.cluster.upgrade(type("Worker", (old,), {}), dry_run=True)
     assert len(vars(old)["built"]) == built
 
 

@@ -11,13 +11,10 @@ from typing import Any
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.api.services import Services
 from rayraft.machine.code.canonical import dry_run
-from rayraft.machine.code.class_state import ClassState
 from rayraft.machine.code.classes import LoadedClass
 from rayraft.machine.code.compatibility import CompatibilityCheck
 from rayraft.machine.code.layout import attributes_of
-from rayraft.machine.code.migration import dump_for_upgrade, has_same_migration, migrate
-from rayraft.machine.code.variable_rollback import VariableCheckpoint
-from rayraft.machine.code.variables import variables_of
+from rayraft.machine.code.migration import dump_for_upgrade, has_same_migration, migrate, restoring_variables
 from rayraft.machine.disk.rows import RowStore
 from rayraft.machine.hashing.content import state_content
 from rayraft.machine.hashing.digest import digest_of
@@ -52,16 +49,19 @@ def ignored_initial_values(stored: Any, old: LoadedClass, new: LoadedClass, foun
 
 
 @contextmanager
-def _without_side_effects(*versions: LoadedClass) -> Iterator[RowStore]:
+def _without_side_effects(old: LoadedClass, new: LoadedClass) -> Iterator[RowStore]:
     """Only one node runs the block, so it must leave the rows, timers, class attributes and globals as they are."""
-    variables = [each for loaded in versions for each in ClassState(loaded.cls).saved_variables()]
-    variables += [each for loaded in versions for each in variables_of(loaded.cls, loaded.names.overlay).values()]
-    checkpoint, scratch = VariableCheckpoint(variables), Services(RowStore())
-    try:
-        with UserCall(), dry_run(), scratch.in_dry_run(), scratch.rows.writable():
-            yield scratch.rows
-    finally:
-        checkpoint.roll_back()
+    rows = RowStore()
+    scratch = Services(rows)
+    with (
+        restoring_variables(old),
+        restoring_variables(new),
+        UserCall(),
+        dry_run(),
+        scratch.in_dry_run(),
+        rows.writable(),
+    ):
+        yield rows
 
 
 def _construct(loaded: LoadedClass, founding: bytes) -> Any:

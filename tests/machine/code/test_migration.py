@@ -155,6 +155,9 @@ def test_renamed_default_in_the_class_body_is_refused() -> None:
     class After:
         amount = 0
 
+        def touch(self) -> None:
+            pass
+
         def __init__(self, limit: int = 5) -> None: ...
 
     old = Before()
