@@ -252,7 +252,7 @@ def fail(message: str, code: int = 1) -> NoReturn:
 
 
 def with_one_line_errors[Function: Callable[..., Any]](function: Function) -> Function:
-    """Wrap a command to print rayraft errors as one line, then exit with 2 for a usage error and 1 otherwise."""
+    """Wrap a command to print a rayraft error as one line, with any code below. Exit with 1, or 2 for wrong usage."""
 
     @functools.wraps(function)
     def run(*args: Any, **options: Any) -> Any:
@@ -285,7 +285,14 @@ def _reject_misplaced_url(options: Mapping[str, Any]) -> None:
 
 
 def _format_error_for_cli(message: str, options: Collection[str]) -> str:
-    """Collapse a message to one line, rewriting arguments as options: ``allow_downtime=True`` to --allow-downtime."""
+    """Collapse the prose of a message, and keep its code as it is: the indented lines after a colon."""
+    parts = re.split(r"(?<=:)\n+((?:    .*(?:\n+|$))+)", message)
+    parts[0::2] = [_format_prose_for_cli(prose, options) for prose in parts[0::2]]
+    return "\n\n".join(part.rstrip() for part in parts if part)
+
+
+def _format_prose_for_cli(message: str, options: Collection[str]) -> str:
+    """Collapse text to one line, rewriting arguments as options: ``allow_downtime=True`` to --allow-downtime."""
 
     def option_name(parameter: str) -> str:
         return f"--{parameter.replace('_', '-')}"

@@ -11,7 +11,7 @@ from rayraft.machine.code.classes import unpack_class, with_new_attribute_values
 from rayraft.machine.code.former_names import is_class_available, moved_class_hint
 from rayraft.machine.code.migration import MIGRATE_HOOK, UnpicklableAttributes
 from rayraft.machine.code.modules import is_trusted, unpack_sources
-from rayraft.machine.code.remedies import generate_migration_hook
+from rayraft.machine.code.remedies import generate_migration_hook, with_arguments
 from rayraft.machine.objects import UPGRADE_COMMAND
 from rayraft.machine.sharding.rollout import rollout_of, with_rollout
 from rayraft.machine.upgrade_report import UpgradeReport, source_diff
@@ -111,7 +111,7 @@ def add_new_attributes(target: UpgradeTarget, packed: bytes, cls: type | None) -
         raise UpgradeFailed(
             f"{target.name!r} was not upgraded to the new {name}, and nothing was changed: the stored "
             f"object has no {names}, which the new __init__ sets. Add this to the class, in place of any earlier "
-            f"migration:\n\n{hook}\n"
+            f"migration:\n\n{with_arguments(hook, attributes.arguments)}\n"
         )
     return with_new_attribute_values(packed, attributes.values), attributes.plain
 

@@ -2,6 +2,7 @@
 
 import difflib
 import inspect
+import re
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -9,10 +10,12 @@ from dataclasses import dataclass, field, replace
 from rayraft.errors import UpgradeFailed
 from rayraft.machine.api.decorators import marked_methods, marks_a_command
 from rayraft.machine.code.classes import shipped_sources
+from rayraft.machine.code.declarations import SCRIPT_INPUTS
 from rayraft.machine.code.fingerprint import edited_parts, fingerprint_class
 from rayraft.machine.code.initial_values import ignored_initial_values
+from rayraft.machine.code.migration import initial_argument_sources
 from rayraft.machine.code.modules import Sources, is_trusted
-from rayraft.machine.code.remedies import generate_migration_hook
+from rayraft.machine.code.remedies import generate_migration_hook, with_arguments
 from rayraft.machine.instance import Instance
 from rayraft.util.text import printable_lines
 
@@ -82,7 +85,9 @@ def describe_upgrade(instance: Instance, packed: bytes, founding: bytes) -> Upgr
     report = replace(report, edited=tuple(edited))
     with suppress(Exception):  # the group's arguments may not fit a constructor, which is no obstacle to an upgrade
         if values := ignored_initial_values(instance.obj, old, new, founding):
-            report = replace(report, ignored_values=values, migration=generate_migration_hook(new.cls, [*values]))
+            hook = generate_migration_hook(new.cls, [*values])
+            hook = with_arguments(hook, initial_argument_sources(instance.obj, new, founding))
+            report = replace(report, ignored_values=values, migration=hook)
     return report
 
 
@@ -95,8 +100,7 @@ def _edited_parts(old: type, new: type) -> list[str]:
 
 
 def _renamed(part: str, old: type, new: type) -> str:
-    owner, dot, member = part.partition(".")
-    return f"{new.__name__}{dot}{member}" if owner == old.__name__ else part
+    return re.sub(rf"^{re.escape(old.__name__)}\b", new.__name__, part)
 
 
 def _own_sources(cls: type) -> Sources:
@@ -120,4 +124,6 @@ def _lines_of(sources: Sources, module: str) -> list[str]:
     source = sources.get(module)
     if source is None:
         return []
-    return [f"# too large to store; its hash is {source.hash}"] if source.text is None else source.text.splitlines()
+    if source.text is None:
+        return [f"# too large to store; its hash is {source.hash}"]
+    return [line for line in source.text.splitlines() if not line.startswith(SCRIPT_INPUTS)]

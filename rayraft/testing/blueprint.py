@@ -83,9 +83,9 @@ class Blueprint:
         for class_state in self._class_states.values():
             class_state.restore_attributes({})
 
-    def check_arguments(self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+    def check_arguments(self, name: str, cls: type, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         """Raise BadConfiguration if the object was created from other arguments."""
-        if changed := changed_parameters(self._plain_arguments, self._initial_class.cls, args, kwargs):
+        if changed := changed_parameters(self._plain_arguments, cls, args, kwargs):
             raise changed_arguments_error(name, changed)
 
     def build(self) -> ReplicatedMachine:

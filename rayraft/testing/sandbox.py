@@ -13,6 +13,7 @@ from rayraft.errors import BadCall, BadConfiguration, ClientClosed, GroupExists,
 from rayraft.formats.api_names import CURRENT_ARGUMENT_NAMES
 from rayraft.machine.ambient.sources import TIME_MACHINE_MODULE, temporary_redirects
 from rayraft.machine.api.decorators import marked_methods
+from rayraft.machine.code.remedies import refusing_with_arguments
 from rayraft.machine.user_class import unwrap_user_class
 from rayraft.ray.constructor_arguments import resolve_references
 from rayraft.ray.typed import ClassOf
@@ -102,9 +103,10 @@ class Sandbox:
                 "different name, or pass upgrade=True"
             )
         elif (args or kwargs) and not deployment.get("allow_changed_args"):
-            group.blueprint.check_arguments(name, args, kwargs)
+            group.blueprint.check_arguments(name, cls, args, kwargs)
         if group.blueprint.cls is not cls:
-            group.upgrade(cls, timeout)
+            with refusing_with_arguments(cls, args, kwargs):
+                group.upgrade(cls, timeout)
         return cast("Instance", group.connect(timeout, getattr(deployment.get("settings"), "client", None)))
 
     @overload

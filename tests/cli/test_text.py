@@ -34,6 +34,18 @@ def test_error_of_a_command_is_one_line_with_the_text_as_it_is(monkeypatch: pyte
     assert invoke("forget", "kv").stderr == f"error: no key {SHOWN}\n"
 
 
+@pytest.mark.usefixtures("no_ray")
+def test_code_in_an_error_keeps_its_lines_in_a_narrow_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+    code = "    def rename(self, rows):\n        self.rows = dict(rows[index], address=True, text='[red] :100:  b')"
+
+    def forget(name: str) -> None:
+        raise RayraftError(f"Add\nthis:\n\n{code}\n\nThen pass address=...")
+
+    monkeypatch.setattr(cli.operations, "forget_object", forget)
+    monkeypatch.setattr(cli.common.stderr_console, "width", 20)
+    assert invoke("forget", "kv").stderr == f"error: Add this:\n\n{code}\n\nThen pass --address\n"
+
+
 def test_error_of_a_node_is_shown_as_it_is() -> None:
     status = GroupStatus({1: report(1, NodeState.FAILED, RayraftError(GIVEN), None)})
     assert status.notes() == [f"node 1: {SHOWN}"]

@@ -103,8 +103,7 @@ def find_successors(cls: type, stored: StoredClasses) -> dict[ModuleAndName, typ
         """A notebook keeps a renamed class under its old name, with the classes that it used at that time."""
         may_be_renamed = class_key(old) in stored.in_code and any(_fields(old) <= _fields(new) for new in added)
         used = [each for each in code_of(old)[0] if each.__module__ == MAIN_MODULE]
-        redefined = ((_attribute(sys.modules[MAIN_MODULE], each.__qualname__) or each) not in used for each in used)
-        return may_be_renamed or any(redefined)
+        return may_be_renamed or any(_is_redefined(each, used) for each in used)
 
     def successor(name: ModuleAndName) -> type | None:
         if (known := resolved.get(name) or _declared_successor(name)) is not None:
@@ -126,6 +125,14 @@ def find_successors(cls: type, stored: StoredClasses) -> dict[ModuleAndName, typ
     current |= {name: name for name in stored.in_modules if "." in name[1] and _declared_successor(name)}
     found = {name: successor(now) for name, now in sorted(current.items()) if name not in resolved}
     return {name: each for name, each in found.items() if each is not None}
+
+
+def _is_redefined(cls: type, used: list[type]) -> bool:
+    """Return whether the script has a later definition. Methods use that one, so ``used`` may have both."""
+    current = _attribute(sys.modules[MAIN_MODULE], cls.__qualname__) or cls
+    # The methods of a dataclass with slots refer to a namesake without them.
+    is_namesake = current in used and "__slots__" in vars(current) and "__slots__" not in vars(cls)
+    return current is not cls and not is_namesake
 
 
 def changed_classes(stored: StoredClasses, successors: Mapping[ModuleAndName, type]) -> list[str]:

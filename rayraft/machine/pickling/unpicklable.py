@@ -111,7 +111,9 @@ def path_to(target: Any, attributes: Mapping[str, Any], owner: Any) -> tuple[str
             continue
         seen.add(id(value))
         steps = [(f".{name}", part) for name, part in attributes_of(value).items()]
-        if isinstance(value, (dict, list, tuple, set, deque)):
+        if isinstance(value, dict):
+            steps += [(".keys()", key) for key in value if id(type(key)) not in _SCALAR_TYPE_IDS]
+        if isinstance(value, (dict, list, tuple, set, frozenset, deque)):
             parts, write = _child_values(value)
             steps += [(write(key), part) for key, part in parts if id(type(part)) not in _SCALAR_TYPE_IDS]
         waiting += [(attribute, path[:_MAX_ERROR_CHARS] + step, part) for step, part in steps]
@@ -140,7 +142,7 @@ def _child_values(value: Any) -> tuple[_NamedChildValues, Callable[[Any], str]]:
         return list(value.items()), _format_subscript
     if isinstance(value, (list, tuple)):
         return list(enumerate(value)), _format_subscript
-    if isinstance(value, (set, deque)):
+    if isinstance(value, (set, frozenset, deque)):
         return list(enumerate(value)), lambda _: "[…]"
     if isinstance(value, MethodType):
         return [("__self__", value.__self__)], ".{}".format

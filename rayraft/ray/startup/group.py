@@ -105,8 +105,8 @@ def _check_before_changes(cluster: Cluster, options: StartOptions) -> None:
     if found.origin is Origin.NEW or found.stuck:  # the repair of a stuck group needs a handle
         return
     try:
-        if options.arguments is not None:
-            check_stored_arguments(cluster, options.cls, *options.arguments)
+        if (options.args or options.kwargs) and not options.allow_changed_args:
+            check_stored_arguments(cluster, options.cls, options.args, options.kwargs)
     except RayraftError:
         if found.origin is not Origin.RUNNING:
             cluster._terminate()

@@ -60,7 +60,9 @@ class StartOptions:
     restore_at: float | None = None
     cluster_id: str = ""  # the ID for a restored group
     ancestors: tuple[str, ...] = ()  # the cluster IDs of the groups that the backup or the archive descends from
-    arguments: tuple[Sequence[Any], Mapping[str, Any]] | None = None  # to compare with the stored ones, if any
+    args: Sequence[Any] = ()
+    kwargs: Mapping[str, Any] = field(default_factory=dict)
+    allow_changed_args: bool = False
     allow_ephemeral: bool = False
 
     @property

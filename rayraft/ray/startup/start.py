@@ -124,8 +124,7 @@ def start[Instance](
     options = check_arguments(machine, name, nodes, witnesses, data_dir, args, kwargs, rules, settings, timeout)
     options = replace(options, supervise=supervise, start_timeout_s=start_timeout, upgrade=upgrade, create=create)
     options = replace(options, allow_ephemeral=allow_ephemeral)
-    if (args or kwargs) and not allow_changed_args:
-        options = replace(options, arguments=(args, kwargs))
+    options = replace(options, args=args, kwargs=kwargs, allow_changed_args=allow_changed_args)
     return cast("Instance", start_object(replace(options.with_archive(archive), takeover=takeover), shards))
 
 

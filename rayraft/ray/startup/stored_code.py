@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from rayraft.errors import GroupExists, NoQuorum, UpgradeFailed
+from rayraft.machine.code.remedies import refusing_with_arguments
 from rayraft.ray.admin.actors import map_concurrently
 from rayraft.ray.admin.cluster import Cluster, Found, Origin
 from rayraft.ray.admin.deadlines import deadline_expired, deadline_extended, independent_deadline, poll, seconds_left
@@ -41,7 +42,8 @@ def reconcile_code(groups: Mapping[Cluster, Found], options: StartOptions) -> No
     # By default, a running object keeps its code for its other clients, unless it is stuck and may await a fix.
     may_upgrade = (is_resumed or is_stuck) if options.upgrade is None else options.upgrade
     if may_upgrade:
-        _upgrade_if_edited(groups, options, is_resumed=is_resumed, is_stuck=is_stuck)
+        with refusing_with_arguments(options.cls, options.args, options.kwargs):
+            _upgrade_if_edited(groups, options, is_resumed=is_resumed, is_stuck=is_stuck)
         return
     for group, each in groups.items():
         _report_if_stuck(group, each)

@@ -165,9 +165,9 @@ class Sums:
 """
 
 
-def parts(text: str, name: str = "sums") -> dict[str, Any]:
+def parts(text: str, name: str = "sums", command: str = "") -> dict[str, Any]:
     scope: dict[str, Any] = {"__name__": name}
-    exec(text, scope)
+    exec(text + command, scope)
     scope["Sums"]().add(3)
     return fingerprint_class(scope["Sums"], [name], {name: Source(text, f"{name}.py", package=False)}).parts
 
@@ -274,7 +274,7 @@ def test_edit_of_code_that_a_value_holds_is_found(before: str, after: str, part:
 
 
 def test_code_that_a_command_has_put_into_a_value_is_no_edit() -> None:
-    assert edited_parts(parts(HELD + "class Entry: ...\nSEEN.append(Entry())"), parts(HELD)) == []
+    assert edited_parts(parts(HELD, command="class Entry: ...\nSEEN.append(Entry())"), parts(HELD)) == []
     assert edited_parts(parts(HELD), parts(HELD, "__main__")) == []
 
 

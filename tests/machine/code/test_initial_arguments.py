@@ -2,11 +2,15 @@
 
 import math
 import pickle
+import random
+import re
+import threading
 from argparse import Namespace
 from collections import deque
 from dataclasses import dataclass
-from datetime import date
+from datetime import date, datetime
 from decimal import Decimal
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +32,29 @@ class UpgradedShop:
 class Config:
     rate: float
     model: Any = None
+
+
+class Settings:
+    def __init__(self, **values: Any) -> None:
+        vars(self).update(values)
+
+
+class OtherSettings(Settings):
+    pass
+
+
+class Slotted:
+    __slots__ = ("rate",)
+
+    def __init__(self, rate: float) -> None:
+        self.rate = rate
+
+
+def graph(size: int) -> Settings:
+    nodes = [Settings(number=number) for number in range(size)]
+    for node in nodes:
+        vars(node)["neighbors"] = nodes
+    return nodes[0]
 
 
 def changed(old: Any, new: Any) -> list[str]:
@@ -56,6 +83,11 @@ def cycle() -> list[Any]:
         ({Config(1)}, {Config(1)}),
         (Config(1, object()), Config(1, object())),
         (cycle(), cycle()),
+        (graph(30), graph(30)),
+        [Settings(rate=1, lock=threading.Lock(), done=threading.Event(), token=object()) for _ in range(2)],
+        (Settings(random=random.Random()), Settings(random=random.Random())),
+        ({Slotted(1), Slotted(2)}, {Slotted(2), Slotted(1)}),
+        (lambda: 1, lambda: 1),
         (Path("a"), "a"),
         (Namespace(rate=1), Namespace(rate=1, verbose=True)),
     ],
@@ -81,6 +113,19 @@ def test_equal_and_opaque_values_are_unchanged(old: Any, new: Any) -> None:
         (date(2020, 1, 1), date(2020, 1, 2)),
         (range(2), range(3)),
         (deque([1]), deque([2])),
+        (Settings(rate=1, lock=threading.Lock()), Settings(rate=2, lock=threading.Lock())),
+        ([Config(1, Settings(rates={"a": 1}))], [Config(1, Settings(rates={"a": 2}))]),
+        (Settings(), OtherSettings()),
+        (None, Settings()),
+        (Slotted(1), Slotted(2)),
+        ({Config(1)}, {Config(2)}),
+        (graph(30), graph(31)),
+        (datetime(2020, 1, 1, 1), datetime(2020, 1, 1, 2)),
+        (re.compile("a"), re.compile("b")),
+        (bytearray(b"a"), bytearray(b"b")),
+        (min, max),
+        (lambda: 1, lambda: 2),
+        (partial(round, ndigits=1), partial(round, ndigits=2)),
         (Namespace(rate=1), Namespace(rate=2)),
     ],
 )
@@ -92,7 +137,13 @@ def test_other_plain_values_are_changed(old: Any, new: Any) -> None:
 def test_numbers_and_records_of_libraries_are_compared() -> None:
     numpy, attrs, pydantic = map(pytest.importorskip, ("numpy", "attrs", "pydantic"))
     model = pydantic.create_model("Model", rate=(int, ...))
-    for make in (numpy.float64, numpy.int32, attrs.make_class("Record", ["rate"]), lambda rate: model(rate=rate)):
+    for make in (
+        numpy.eye,
+        numpy.float64,
+        numpy.int32,
+        attrs.make_class("Record", ["rate"]),
+        lambda rate: model(rate=rate),
+    ):
         assert changed(make(1), make(1)) == []
         assert changed(make(1), make(2)) == ["stock"]
 

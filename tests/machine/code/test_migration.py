@@ -112,7 +112,7 @@ def test_generated_migration_hook_sets_attributes_as_the_constructor_does(monkey
 
 
 def test_new_attributes_are_found_when_the_constructor_signature_changes() -> None:
-    assert found(Demanding) == ({}, b"", ("more",))
+    assert found(Demanding) == ({"limit=": "9"}, b"", ("more",))
 
 
 def test_upgrade_adds_no_attributes_if_the_class_is_unchanged() -> None:

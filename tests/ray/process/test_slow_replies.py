@@ -124,7 +124,7 @@ def slow_group(monkeypatch: pytest.MonkeyPatch, delay: float) -> Mock:
 
 def start_edited(group: Mock, origin: Origin, stuck: str = "") -> None:
     group.name = "g"
-    options = Mock(upgrade=None)
+    options = Mock(upgrade=None, args=(), kwargs={})
     options.cls = Edited  # the constructor of `Mock` has a parameter of this name
     with deadline(DEADLINE_SECONDS):
         reconcile_code({group: Mock(origin=origin, stuck=stuck)}, options)
@@ -141,6 +141,13 @@ def test_start_raises_if_it_cannot_tell_which_code_the_group_runs(
 ) -> None:
     with pytest.raises(NoQuorum, match="unknown whether it runs your code"):
         start_edited(slow_group(monkeypatch, math.inf), origin)
+
+
+def test_start_raises_if_the_comparison_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+    group = slow_group(monkeypatch, 0)
+    monkeypatch.setattr(upgrades, "result_of", lambda call: TypeError("odd value"))
+    with pytest.raises(rayraft.UpgradeFailed, match=r"cannot be compared.*odd value.*upgrade=False"):
+        start_edited(group, Origin.RESUMED)
 
 
 def test_stuck_group_can_be_reached_even_if_its_code_cannot_be_compared(
