@@ -213,11 +213,21 @@ def in_this_version(function, *arguments):
     subprocess.run([sys.executable, __file__, function.__name__, *arguments], stdout=sys.stderr, check=True)
 
 
+def has_imported_core(_actor):
+    from rayraft.util import lazy
+
+    return "core" in lazy._loaded
+
+
 def wait_for_imports():
     """An actor that is still importing rayraft when the link changes would get modules of both versions."""
     for actor in ray.util.list_named_actors(all_namespaces=True):
         with suppress(ValueError, ray.exceptions.RayActorError):  # an idle worker may exit meanwhile
-            ray.get(ray.get_actor(**actor).__ray_ready__.remote(), timeout=TIMEOUT)
+            handle = ray.get_actor(**actor)
+            ray.get(handle.__ray_ready__.remote(), timeout=TIMEOUT)
+            if ":worker-" in actor["name"]:  # it goes on importing in a thread
+                ask = handle.__ray_call__.remote
+                until(lambda ask=ask: ray.get(ask(has_imported_core), timeout=TIMEOUT), "the imports of a worker")
 
 
 def upgrade(installed, newer, data, *, links):
