@@ -65,7 +65,7 @@ FEATURES = {  # section: (guide, names)
     "Backups and recovery": ("../operations/backups.md", "restore forget BackupHeader Archive ArchiveStatus"),
     "Group status": (
         "../operations/monitoring.md",
-        "NodeState ReplicaStatus Configuration Found Origin Place Supervision Divergence",
+        "NodeState ReplicaStatus Configuration Found Origin Place Supervision Divergence UpgradeReport",
     ),
     "Testing": ("../guides/testing.md", "Sandbox check_determinism"),
     "Benchmark results": ("../getting-started/benchmarks.md", "Report Comparison"),
