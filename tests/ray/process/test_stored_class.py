@@ -16,6 +16,7 @@ from rayraft.machine.code.fingerprint import edited_parts, fingerprint_class
 from rayraft.machine.code.modules import uninstall_overlay
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.objects import UPGRADE_COMMAND
+from rayraft.machine.user_code import is_user_code_running
 from rayraft.machine.wire.requests import Status, encode_open_session, encode_request
 from rayraft.raft.ready import RaftConfig
 from rayraft.ray.process import node_disk
@@ -212,3 +213,15 @@ def test_keyvalue_store_from_an_older_release_keeps_its_old_code_until_upgraded(
     node.upgrade(KeyValue)
     assert node.run("increment", "a") == 4
     assert "it never changes" not in module_of(node)
+
+
+def test_cycle_collector_waits_from_the_copy_to_the_end_of_the_dry_run(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It skips its ticks while user code runs. A tick in between could not fork, and would move the leadership."""
+    alone = start(tally(SCRIPT))
+    alone.run("add", 1)
+    is_waiting: list[bool] = []
+    monkeypatch.setattr(alone.node, "_check_memory_for_upgrade", lambda _: is_waiting.append(is_user_code_running()))
+    assert alone.upgrade(tally(EDITED)) == 1
+    assert is_waiting[-1], "the last check is between the copy and the dry run"
