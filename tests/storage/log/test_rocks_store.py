@@ -471,3 +471,22 @@ def test_log_compaction_frees_the_blob_files_of_dropped_entries(tmp_path: Path) 
         store.check()
         kept = range(written - 10, written + 1)
         assert store.entries(kept[0], kept[-1] + 1, ALL) == [large(index) for index in kept]
+
+
+@pytest.mark.parametrize("in_background", [False, True])
+@pytest.mark.parametrize("deleted", ["", "log/rocksdb"])
+def test_deleted_log_acknowledges_nothing(tmp_path: Path, deleted: str, in_background: bool) -> None:
+    acknowledged: list[int] = []
+    (tmp_path / "node").mkdir()
+    store = RocksLogStore(tmp_path / "node" / "log", THREE)
+    store.write(HardState(1, 1, 0), [entry(1)])
+    store.sync(lambda: acknowledged.append(1))
+    shutil.rmtree(tmp_path / "node" / deleted)
+    store.write(None, [entry(2)])
+    if in_background:
+        store.start_sync()
+    with pytest.raises(LostDisk, match="deleted or replaced"):
+        store.sync(lambda: acknowledged.append(2))
+    assert acknowledged == [1]
+    with contextlib.suppress(DiskFailed):
+        store.close()
