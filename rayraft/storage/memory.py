@@ -199,8 +199,9 @@ class MemorySnapshotStore:
         verify_snapshot(io.BytesIO(raw), meta, f"in memory, {name}")
         self._saved[name] = raw
 
-    def discard_except(self, keep: SnapshotMeta) -> None:
-        self._saved = {name: raw for name, raw in self._saved.items() if name == _snapshot_key(keep)}
+    def discard_except(self, keep: SnapshotMeta, *in_use: SnapshotMeta) -> None:
+        kept = {_snapshot_key(meta) for meta in (keep, *in_use)}
+        self._saved = {name: raw for name, raw in self._saved.items() if name in kept}
         self._partially_received = {
             name: part for name, part in self._partially_received.items() if name > _snapshot_key(keep)
         }

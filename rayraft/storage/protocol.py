@@ -86,5 +86,5 @@ class SnapshotStore(Protocol):
         Raises DamagedSnapshot after dropping the received data, or KeyError if nothing was received.
         """
 
-    def discard_except(self, keep: SnapshotMeta) -> None:
-        """Delete all other snapshots, including a partially received one unless it is newer."""
+    def discard_except(self, keep: SnapshotMeta, *in_use: SnapshotMeta) -> None:
+        """Delete all other snapshots, including a partially received one unless it is newer than ``keep``."""

@@ -197,8 +197,8 @@ def test_planted_deletion_of_a_snapshot_in_transfer_is_caught(monkeypatch: pytes
 def test_planted_loss_of_a_partial_snapshot_on_restart_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     discard_except = MemorySnapshotStore.discard_except
 
-    def discard_all(self: MemorySnapshotStore, keep: SnapshotMeta) -> None:
-        discard_except(self, keep)
+    def discard_all(self: MemorySnapshotStore, keep: SnapshotMeta, *in_use: SnapshotMeta) -> None:
+        discard_except(self, keep, *in_use)
         self._partially_received.clear()
 
     monkeypatch.setattr(MemorySnapshotStore, "discard_except", discard_all)

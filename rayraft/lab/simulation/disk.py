@@ -267,9 +267,9 @@ class SimulatedSnapshots(MemorySnapshotStore):
         super().finish(meta)
         self._effects.fault_point(effects.SNAPSHOT_RECEIVE)
 
-    def discard_except(self, keep: SnapshotMeta) -> None:
+    def discard_except(self, keep: SnapshotMeta, *in_use: SnapshotMeta) -> None:
         self._effects.fault_point(effects.SNAPSHOT_DELETE)
-        super().discard_except(keep)
+        super().discard_except(keep, *in_use)
         self._effects.fault_point(effects.SNAPSHOT_DELETE)
 
     def flip_bit(self, meta: SnapshotMeta, rng: random.Random) -> bool:

@@ -38,11 +38,12 @@ class Compaction:
        at or after its index has confirmed this node's state (`DivergenceCheck.verified_index`). An incorrect state
        therefore cannot spread, a restart begins from a correct one, and the log has everything since. The exception is
        when the next snapshot falls due before there is a verdict.
-    4. At most one snapshot is being saved or waiting to be recorded. Recording it deletes all others.
+    4. At most one snapshot is being saved or waiting to be recorded. Recording it deletes all others, except those
+       that are *in use*: being sent or uploaded. Each of them is deleted when its use has ended.
     5. Entries that are not archived yet are kept, unless they exceed the archive's backlog limit.
     6. For a state on disk, a leader keeps the entries that a follower needs while they are smaller than the snapshot.
     7. A snapshot that only shortens the replay never causes the exception in 3, and is not taken while an older one is
-       being sent or uploaded, because all snapshots are kept until then.
+       in use, because both would take disk space.
     8. A snapshot is recorded only if it has a leader's results (`StateHealth.matched_results`). One that a leader takes
        to impose its state (`rayraft.replica.agreement.leader`) needs no comparison.
     9. Replies wait for such a snapshot, so it is urgent (`StateReader`) and replaces a save that is not.
@@ -96,6 +97,7 @@ class Compaction:
         self._may_differ_from_replay = False  # whether it has recorded a snapshot that it did not search for sets
         self.reloaded_index = 0  # of the last snapshot that it has continued from
         self.pinned_snapshot: SnapshotMeta | None = None  # being uploaded, so it and the log after it are kept
+        self.superseded_snapshots: list[SnapshotMeta] = []  # older than the recorded one, and kept while in use
         self.has_work = True  # whether `compact_if_due` may have work to do
         self.last_snapshot_error = ""  # why the last snapshot could not be saved or received
         self._observer.replays_sets = self._replays_sets
@@ -240,7 +242,11 @@ class Compaction:
     @property
     def is_snapshot_in_use(self) -> bool:
         """Whether a snapshot is being sent or uploaded."""
-        return self.pinned_snapshot is not None or bool(self._snapshot_sender.transfers_by_follower)
+        return bool(self._snapshots_in_use())
+
+    def _snapshots_in_use(self) -> list[SnapshotMeta]:
+        sent = [transfer.request.snapshot for transfer in self._snapshot_sender.transfers_by_follower.values()]
+        return sent if self.pinned_snapshot is None else [*sent, self.pinned_snapshot]
 
     def is_state_small(self, max_bytes: int) -> bool:
         """Return whether the last snapshot had at most ``max_bytes``, and the next one needs no long pause."""
@@ -418,11 +424,24 @@ class Compaction:
         if self._must_reload:
             self._load_with(self._machine.reload_object, snapshot)
             self.reloaded_index = snapshot.index
-        if not self.is_snapshot_in_use:  # otherwise a slow follower might never receive a complete snapshot
-            self._snapshots.discard_except(snapshot)
+        self._discard_unused_snapshots()
         self._counters.snapshots += 1
         self._admission.prune_idle_sessions()
         self.last_snapshot_error = ""
+
+    def _discard_unused_snapshots(self) -> None:
+        """Those in use are kept, or a slow follower might never receive a complete snapshot."""
+        recorded = self._store.snapshot()
+        self.superseded_snapshots = [each for each in self._snapshots_in_use() if each.index < recorded.index]
+        self._snapshots.discard_except(recorded, *self.superseded_snapshots)
+
+    def discard_superseded_snapshots(self) -> None:
+        """Delete the snapshots whose use has ended, unless the store may hold a new one that is not recorded yet."""
+        if self._snapshotter.busy or self._pending_snapshot is not None or self._health.halted is not None:
+            return
+        in_use = self._snapshots_in_use()
+        if any(each not in in_use for each in self.superseded_snapshots):
+            self._discard_unused_snapshots()
 
     def _compact(self, snapshot: SnapshotMeta, keep_from: int) -> None:
         """Record ``snapshot``, and delete the entries before ``keep_from`` that no archive or follower needs."""

@@ -253,13 +253,14 @@ class FileSnapshotStore:
                 os.replace(part, self._path(meta))
                 sync_directory(self._directory)
 
-    def discard_except(self, keep: SnapshotMeta) -> None:
+    def discard_except(self, keep: SnapshotMeta, *in_use: SnapshotMeta) -> None:
         """See `SnapshotStore`. Keeps a snapshot that a forked child is still saving. Raises DiskFailed."""
+        kept = {snapshot_stem(meta) for meta in (keep, *in_use)}
         with translate_disk_errors(self._directory), self._publishing:
             discard_in_background(
                 path
                 for path in sorted(self._directory.iterdir(), reverse=True)  # each manifest before its files
-                if path.suffix in (_SNAPSHOT_FILE_SUFFIX, _FILES_SUFFIX) and path.stem != snapshot_stem(keep)
+                if path.suffix in (_SNAPSHOT_FILE_SUFFIX, _FILES_SUFFIX) and path.stem not in kept
             )
         self._inbox.discard_up_to(keep)
 

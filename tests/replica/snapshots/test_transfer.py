@@ -387,6 +387,27 @@ def test_newer_snapshot_does_not_abort_a_running_transfer() -> None:
     check_a_newer_snapshot_does_not_end_a_transfer()
 
 
+def test_leader_keeps_an_old_snapshot_only_while_it_is_being_sent() -> None:
+    group, caller, behind = group_with_a_node_far_behind()
+    stop_in_the_middle(group, behind)
+    leader = group.elect()
+    store, recorded = group.snapshots[leader.raft.id], [leader.recorded_snapshot]
+    while len(recorded) < 4:
+        caller.run(leader, "put", "more", "v" * 20)
+        if leader.recorded_snapshot != recorded[-1]:
+            recorded.append(leader.recorded_snapshot)
+    sent, *unused, newest = recorded
+    assert min(store.size(sent), store.size(newest)) > 0
+    for snapshot in unused:
+        with pytest.raises(KeyError):
+            store.size(snapshot)
+    group.lose = lambda _: False
+    group.until(group.all_equal, seconds=60)
+    assert leader.recorded_snapshot == newest
+    with pytest.raises(KeyError):
+        store.size(sent)
+
+
 def test_snapshot_transfer_in_a_group_respects_the_rate_limit() -> None:
     group, _, behind = group_with_a_node_far_behind(snapshot_bytes_per_second=200)
     leader = group.elect()

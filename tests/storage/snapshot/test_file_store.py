@@ -149,6 +149,16 @@ class TestBothStores:
             store.size(META)
         assert store.receive(SnapshotMeta(40, 3, THREE), 4, b"more") == 0
 
+    def test_discard_except_keeps_the_snapshots_in_use(self, make: Callable[[str], SnapshotStore]) -> None:
+        store = make("a")
+        in_use, unused, recorded = (SnapshotMeta(index, 1) for index in (1, 2, 3))
+        for meta in in_use, unused, recorded:
+            store.save(meta, writer(CONTENT))
+        store.discard_except(recorded, in_use)
+        assert store.size(in_use) == store.size(recorded)
+        with pytest.raises(KeyError):
+            store.size(unused)
+
     def test_discard_except_keeps_a_newer_partially_received_snapshot(
         self, make: Callable[[str], SnapshotStore]
     ) -> None:
