@@ -87,8 +87,8 @@ class Observer:
             return
         self._idle_state, self._status_read_at = idle_state, time.monotonic()
         self._check_size()
-        now, pauses = self._loop.run(lambda replica: (_read_status(replica), replica.apply_pause.pause_count))
-        if pauses and not self._low_memory_pause_recorded:
+        now, lacks_memory = self._loop.run(lambda each: (_read_status(each), each.apply_pause.has_paused_for_memory))
+        if lacks_memory and not self._low_memory_pause_recorded:
             self._low_memory_pause_recorded = True
             self._event_log.record(LOW_MEMORY_PAUSE_MESSAGE)
         if self._previous_status is not None:

@@ -30,8 +30,9 @@ def endless_query_error() -> QueryAborted:
 class StateReaderThread:
     """Work in this process, with the interface of a `ForkedChild`. It runs once, on a new thread or the node's."""
 
-    def __init__(self, work: Callable[[], bytes], pause: Pause = lambda _: None) -> None:
-        """``pause`` may reserve the work for the node thread."""
+    def __init__(self, work: Callable[[], bytes], pause: Pause = lambda _: None, *, lacks_memory: bool = False) -> None:
+        """``pause`` may reserve the work for the node thread. ``lacks_memory`` is whether that prevented a fork."""
+        self.lacks_memory = lacks_memory
         self.pid = os.getpid()
         self.is_reserved = False
         self._work: Callable[[], bytes] | None = work
@@ -99,6 +100,7 @@ class ApplyPause:
         self.is_query_limited = True  # whether `MAX_QUERY_PAUSE_SECONDS` applies to it
         self.last_applicable_index = UNBOUNDED_INDEX  # the last index that may be applied
         self.pause_count = 0  # number of pauses so far for snapshots, digests and backups
+        self.has_paused_for_memory = False  # whether one of them replaced a fork that memory was too short for
         self.run_event_loop: TakeOver | None = None  # without one, each reader gets a thread
         self.waiting_readers: deque[StateReaderThread] = deque()
         self.is_node_thread_reading = False
@@ -107,6 +109,7 @@ class ApplyPause:
     def at(self, index: int, *, is_query: bool = False) -> Pause:
         def pause(reader: StateReaderThread) -> None:
             self.pause_for_reader(reader, index, is_query=is_query)
+            self.has_paused_for_memory |= reader.lacks_memory
             if self.run_event_loop is not None:
                 reader.is_reserved = True
                 self.waiting_readers.append(reader)

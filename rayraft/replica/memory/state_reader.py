@@ -1,8 +1,8 @@
 """Reading the whole state in the background, for snapshots, backups, digests and queries."""
 
+import errno
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from math import inf
 
 from rayraft.machine.user_code import is_user_code_running
@@ -11,6 +11,7 @@ from rayraft.replica.memory.forked import (
     ChildFailed,
     ForkedChild,
     ForkUnsuitable,
+    OutOfHeadroom,
     fork,
     survives_fork,
 )
@@ -52,6 +53,7 @@ class StateReader:
         self.worker: ForkedChild | StateReaderThread | None = None
         self.skips_next_fork = False  # invariant 2
         self._last_fork_failed = False
+        self._has_run_out_of_memory = False  # in the last fork or child
         self._last_thread: StateReaderThread | None = None  # it may outlive its work; see `join`
         self._progress: int | None = None  # the last value given to `poll`
         self._progressed_at = 0.0  # when that changed, or the work started
@@ -75,29 +77,34 @@ class StateReader:
         """Start ``work``, or ``in_thread`` if there is no child. Without ``pause``, only a child may run it."""
         has_forked = self.try_fork(work, background=not self.may_go_first())
         if not has_forked and pause is not None:
-            self.start_thread(in_thread or work, pause)
+            self.start_thread(in_thread or work, pause, lacks_memory=self._lacks_memory())
+
+    def _lacks_memory(self) -> bool:
+        return survives_fork() and (self._has_run_out_of_memory or not has_memory_to_fork(self._extra_bytes()))
 
     def try_fork(self, work: Work, *, keep: int | None = None, background: bool = True) -> bool:
         """Start ``work`` in a child, and return whether that was possible. See `fork` for the options."""
         self.cancel()
         if is_user_code_running() or not self._may_fork():
             return False
-        with suppress(OSError):
-            child = fork(work, keep=keep, background=background)
-            self._watch(child)
+        try:
+            self._watch(fork(work, keep=keep, background=background))
+        except OSError as error:
+            self._has_run_out_of_memory = error.errno == errno.ENOMEM
         self._last_fork_failed = not self.busy  # `_watch` has set ``busy`` if there is a child
         return self.busy
 
-    def start_thread(self, work: Work, pause: Pause) -> None:
+    def start_thread(self, work: Work, pause: Pause, *, lacks_memory: bool = False) -> None:
         """Start ``work`` in this process, and pause the node so that the state does not change meanwhile."""
         self.cancel()
-        self._last_thread = StateReaderThread(work, pause)
+        self._last_thread = StateReaderThread(work, pause, lacks_memory=lacks_memory)
         self.skips_next_fork = False  # this work is the one that does not fork (invariant 2)
         self._watch(self._last_thread)
 
     def _watch(self, worker: ForkedChild | StateReaderThread) -> None:
         self.busy = True
         self.worker = worker
+        self._has_run_out_of_memory = False
         self._progress = None
         self._progressed_at = time.monotonic()
 
@@ -117,6 +124,7 @@ class StateReader:
                 return None
         except ChildFailed as error:
             self.skips_next_fork = isinstance(error, ForkUnsuitable)
+            self._has_run_out_of_memory = isinstance(error, OutOfHeadroom)
             self.cancel()
             raise
         self.cancel()  # the work is done, so this only releases its worker

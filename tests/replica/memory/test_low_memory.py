@@ -1,5 +1,6 @@
 """Without headroom for a fork, a node reads its state in a thread and pauses, and keeps its part in Raft."""
 
+import errno
 import io
 import os
 import pickle
@@ -17,12 +18,13 @@ from rayraft.machine.pickling import recursion
 from rayraft.machine.wire.requests import Consistency
 from rayraft.raft.types import NodeId, SnapshotMeta
 from rayraft.replica import Replica
-from rayraft.replica.memory import forked
-from rayraft.replica.memory.pausing import StateReaderThread
+from rayraft.replica.memory import forked, state_reader
+from rayraft.replica.memory.pausing import ApplyPause, StateReaderThread
 from rayraft.replica.memory.state_reader import StateReader
 from rayraft.replica.snapshots import compaction, snapshotter
 from rayraft.replica.snapshots.snapshotter import ForkSnapshotter, RetryWithoutFork, save_snapshot_in_process
 from rayraft.storage.snapshot.file_store import FileSnapshotStore
+from tests import harness
 from tests.replica.containers import GB, Container
 from tests.replica.support import Caller, Group, ask, no_pause, result_of
 from tests.support import until
@@ -134,6 +136,36 @@ def assert_hands_over_before_it_pauses(group: Group) -> None:
         group.step()
         assert not (first.apply_pause.pause_count and first.raft.is_leader)
     group.until(lambda: first.status().snapshot)
+
+
+@pytest.mark.parametrize(
+    ("free", "survives_fork", "fork_error", "is_blamed"),
+    [
+        (1 << 20, True, 0, True),
+        (1 << 20, False, 0, False),
+        (100 * GB, False, 0, False),
+        (100 * GB, True, errno.EAGAIN, False),
+        (100 * GB, True, errno.ENOMEM, True),
+    ],
+)
+def test_pause_is_blamed_on_memory_only_if_memory_prevented_the_fork(
+    container: Container,
+    monkeypatch: pytest.MonkeyPatch,
+    free: int,
+    survives_fork: bool,
+    fork_error: int,
+    is_blamed: bool,
+) -> None:
+    def fail(*_: object, **__: object) -> None:
+        raise OSError(fork_error, "no fork")
+
+    container.leave(free)
+    monkeypatch.setattr(state_reader, "survives_fork", lambda: survives_fork)
+    monkeypatch.setattr(state_reader, "fork", fail)
+    pause = ApplyPause(harness.Group(1)[1])
+    StateReader().start(bytes, pause.at(0))
+    pause.wait()
+    assert (pause.pause_count, pause.has_paused_for_memory) == (1, is_blamed)
 
 
 def test_catching_up_node_does_not_pause_at_every_digest_entry() -> None:

@@ -141,6 +141,15 @@ def test_pop_is_stored_as_soon_as_the_group_has_grown() -> None:
     assert leader.recorded_snapshot.index >= leader.machine.observer.results.latest.entry
 
 
+def test_pause_for_a_set_is_not_blamed_on_memory() -> None:
+    group = Agreeing(Frontier, voters=(1,))
+    for _ in range(2):
+        group.call("fill")
+        take_snapshot(group)
+    assert group.elect().apply_pause.pause_count
+    assert not group.elect().apply_pause.has_paused_for_memory
+
+
 def test_timer_fires_once_after_a_reload() -> None:
     group = Agreeing(Frontier, voters=(1,))
     group.elect().timing.log_time.start()
