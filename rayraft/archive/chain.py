@@ -124,7 +124,7 @@ class Chain:
         return newest is not None and newest[0] == header.number
 
     def store(self, name: str, content: bytes) -> None:
-        """Create a snapshot's part or class. Only one writer uses the name, so an existing object is a retry's."""
+        """Create an object other than a record. If it exists, it has this content already."""
         self.bucket.create(name, add_checksum(name, content))
 
     def probe(self) -> float:

@@ -157,3 +157,24 @@ def retire(chain: Chain, cluster_id: str, nonce: int) -> None:
     """Record that the group no longer writes to this archive, so that nobody takes its end for the latest state."""
     while (head := chain.head()) is not None and head.cluster_id == cluster_id and not head.is_retired:
         chain.claim(head.successor(RecordKind.CLAIM, term=0, nonce=nonce, lease=0.0, is_retired=True))
+
+
+def record_departure(chain: Chain, cluster_id: str, commit: int) -> None:
+    """Record that a group whose log reaches ``commit`` has gone on from the archive's latest state, if it has that.
+
+    Unlike `retire`, this fences no writer, because the group may run on a snapshot of the writer's volumes. It has no
+    effect once the archive has a further entry.
+    """
+    head = chain.head()
+    if head is not None and head.cluster_id == cluster_id and head.last_index <= commit:
+        chain.store(_departure_name(head), b"")
+
+
+def has_departure(chain: Chain, head: RecordHeader) -> bool:
+    """Return whether a group is known to have gone on from the state at ``head`` without the archive."""
+    return chain.bucket.read(_departure_name(head)) is not None
+
+
+def _departure_name(head: RecordHeader) -> str:
+    """A claim keeps the last index, so the object still counts after a restore has failed."""
+    return f"departures/{head.last_index:020d}"

@@ -22,9 +22,8 @@ from rayraft.archive.timeline import (
 from rayraft.errors import DamagedArchive, WrongArchive
 from rayraft.machine.api.services import TOKENS_PER_SECOND
 from rayraft.machine.archive_state import Attach, Attachment, encode_control
-from rayraft.machine.calls import encode_call
-from rayraft.machine.paused_runs import PAUSE_RUNS
-from rayraft.machine.wire.requests import CommandBatch, encode_timer_request, encode_trimmed_batch
+from rayraft.machine.paused_runs import encode_pause_request
+from rayraft.machine.wire.requests import CommandBatch, encode_trimmed_batch
 from rayraft.raft.repairs import Repairs
 from rayraft.raft.types import NO_NODE, Configuration, Entry, EntryKind, HardState, SnapshotMeta
 from rayraft.storage.guards.identity import cluster_creation_time, successor_time
@@ -227,16 +226,19 @@ def _entries_of(chain: Chain, point: RestorePoint) -> Iterator[list[Entry]]:
         raise damaged_error(chain.url, record_name(point.last_segment), problem)
 
 
-def closing_entry(point: RestorePoint, attachment: Attachment | None) -> Entry:
-    return closing_entry_after(point.last_index, point.last_term, attachment)
+def closing_entry(point: RestorePoint, attachment: Attachment | None, *, is_outdated: bool = False) -> Entry:
+    return closing_entry_after(point.last_index, point.last_term, attachment, is_outdated=is_outdated)
 
 
-def closing_entry_after(index: int, term: int, attachment: Attachment | None = None) -> Entry:
+def closing_entry_after(
+    index: int, term: int, attachment: Attachment | None = None, *, is_outdated: bool = False
+) -> Entry:
     """Return the entry that ends a restored log. It expires the old group's sessions and replaces its attachment.
 
     Without an attachment the new group is a copy beside the old one, so the entry also pauses its workflow runs.
+    The same holds if the archive ``is_outdated``, because the old group has gone on without it.
     """
-    pause = [encode_timer_request([encode_call(PAUSE_RUNS, (), {})])] if attachment is None else []
+    pause = [encode_pause_request()] if attachment is None or is_outdated else []
     batch = CommandBatch(0, [encode_control(Attach(attachment, restored=True), 1), *pause])
     data = encode_trimmed_batch(batch)  # so that a new field of a batch does not change the entry
     return Entry(index + 1, max(1, term), EntryKind.COMMAND, data)

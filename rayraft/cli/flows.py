@@ -190,7 +190,7 @@ def resume(
 ) -> None:
     """Resume paused runs and schedules.
 
-    `rayraft restore` pauses those that it copies. They repeat whatever the original has done since.
+    A group's copy pauses those that it inherits. They repeat whatever the original has done since.
     Those whose runtime environment is lost move to the environment of this command.
     """
     with connected_coordinator(target) as handle:

@@ -1,6 +1,7 @@
 """The replicated part of archiving: where a group archives its log, how far, and whether the group is fenced.
 
-It is stored with the sessions and not with the object, so a backup never carries it into another group.
+It is stored with the sessions and not with the object, so a backup never carries it into another group. So is the
+record that a copy of the group's disks has paused its workflow runs.
 """
 
 import zlib
@@ -57,7 +58,13 @@ class Fence(msgspec.Struct, frozen=True, tag=True):
     reason: str
 
 
-Control = Attach | RecordProgress | Fence
+class RecordCopy(msgspec.Struct, frozen=True, tag=True):
+    """Record that the copy with this `NodeSpec.copy_id` has paused the workflow runs that it inherited."""
+
+    copy_id: str
+
+
+Control = Attach | RecordProgress | Fence | RecordCopy
 _control_decoder: msgspec.json.Decoder[Control] = msgspec.json.Decoder(Control)
 
 
@@ -94,6 +101,7 @@ class ArchiveState(msgspec.Struct):
     command_term: int = 0  # of the last command
     # The index and the target of each repair that may not be archived. The log tracks only those after its snapshot.
     repairs: tuple[tuple[int, int], ...] = ()
+    copy_id: str = ""  # of the last `RecordCopy`
 
     @property
     def fenced(self) -> str:
@@ -121,10 +129,12 @@ class ArchiveState(msgspec.Struct):
         """Apply a logged request. One that concerns another archive than the attached one is ignored."""
         current = self.attachment
         url, launch = (None, "") if current is None else (current.settings.url, current.launch)
-        if isinstance(control, Attach):
+        if isinstance(control, RecordCopy):
+            self.copy_id = control.copy_id
+        elif isinstance(control, Attach):
             new = control.attachment
             if new is None or control.restored or new.settings.url != url:
-                self._become(ArchiveState(attachment=new))
+                self._become(ArchiveState(attachment=new, copy_id=self.copy_id))
             else:
                 self.attachment = msgspec.structs.replace(new, fenced=self.fenced, launch=new.launch or launch)
         elif current is None or control.url != url:
@@ -136,7 +146,7 @@ class ArchiveState(msgspec.Struct):
             self.repairs = tuple(repair for repair in self.repairs if repair[0] > control.index)
 
     def dump(self) -> bytes:
-        return b"" if self.attachment is None else msgspec.msgpack.encode(self)
+        return b"" if self.attachment is None and not self.copy_id else msgspec.msgpack.encode(self)
 
     def load(self, data: bytes) -> None:
         """Replace this state with the result of `dump`."""

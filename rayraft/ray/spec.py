@@ -94,6 +94,8 @@ class NodeSpec:
     replaces_learner: bool = field(default=False, compare=False)  # ``replaces`` is a learner, so this node stays one
     time_zone: str = field(default="", compare=False)  # of the node whose spec this copies, which a new shard keeps
     log_levels: Mapping[str, int] = field(default_factory=dict, compare=False)  # of the program that called `start`
+    # Identifies the copy of a group's disks that the nodes run on. Its log pauses the inherited workflow runs once.
+    copy_id: str = field(default="", compare=False)
 
 
 @between_versions

@@ -557,7 +557,7 @@ class Flow(Primitive):
         The states are ``working``, ``waiting`` (for one of Ray's workers), ``left`` (until an application calls
         `result`), ``resting`` (without a process, until a wait ends), ``done``, ``failed``, ``cancelled`` and ``not
         begun``. ``cleaning_up`` indicates that a cancelled run is still executing. An unfinished run that
-        `rayraft.restore` has copied, or whose runtime environment is lost, also has ``paused``, with
+        a copy of its group has inherited, or whose runtime environment is lost, also has ``paused``, with
         the reason, until `retry` or `Flows.resume` resumes it. A run that has ended or was deleted with unread messages
         has them in ``messages``.
         """

@@ -74,7 +74,7 @@ class Flows:
     def resume(self, prefix: str = "") -> int:
         """Resume the paused runs whose names start with ``prefix``, and their children. Return how many there were.
 
-        `rayraft.restore` pauses the unfinished runs and the schedules that it copies, because resuming them repeats
+        A group's copy pauses the unfinished runs and the schedules that it inherits, because resuming them repeats
         whatever the original has done since. The run of a schedule is named ``schedule:NAME``. Runs are also paused
         while their runtime environment is lost, and resuming them moves them to that of this process.
         """

@@ -11,7 +11,15 @@ from rayraft.archive import layout
 from rayraft.archive.chain import Chain
 from rayraft.archive.inspection import find_chains
 from rayraft.archive.layout import check_layout
-from rayraft.archive.ownership import ResumedGroup, ResumeVerdict, create_archive, judge_resumed
+from rayraft.archive.ownership import (
+    ResumedGroup,
+    ResumeVerdict,
+    create_archive,
+    has_departure,
+    judge_resumed,
+    record_departure,
+    take_over,
+)
 from rayraft.archive.records import RecordHeader, RecordKind
 from rayraft.archive.start_decision import MemberDisk, StartAction, StartFacts, decide_start
 from rayraft.archive.urls import open_bucket
@@ -19,6 +27,7 @@ from rayraft.archive.verification import verify_archive
 from rayraft.errors import DamagedArchive, WrongArchive
 from rayraft.machine.archive_state import ArchiveSettings, ArchiveState, Attach, Attachment
 from rayraft.raft.types import Configuration
+from tests.archive.leader import ScriptedLeader
 
 HEAD = RecordHeader(
     number=9, kind=RecordKind.NOTE, group="g", epoch=1, cluster_id="id", time=0, lease=15, last_index=20, branch=(3, 7)
@@ -120,3 +129,30 @@ def test_archive_with_a_missing_log_is_reported_as_damaged_not_empty(
         check_layout(open_bucket, str(tmp_path / "kv"), is_shard=False)
     [chain] = find_chains(str(tmp_path / "kv"))
     assert [each.name for each in verify_archive(chain).damage] == ["log"]
+
+
+def test_departure_fences_no_writer_and_counts_until_the_archive_has_another_entry() -> None:
+    leader = ScriptedLeader()
+    assert leader.commit_durably()
+    assert not has_departure(leader.chain, leader.head)
+    record_departure(leader.chain, "cluster", leader.head.last_index)
+    leader.run(100)
+    assert has_departure(leader.chain, leader.head)
+    assert leader.commit_durably()
+    assert not has_departure(leader.chain, leader.head)
+
+
+def test_departure_outlasts_a_restore_that_failed() -> None:
+    leader = ScriptedLeader()
+    assert leader.commit_durably()
+    record_departure(leader.chain, "cluster", leader.head.last_index + 1)
+    assert take_over(leader.chain, leader.head, "restored", 2)
+    assert has_departure(leader.chain, leader.head)
+
+
+@pytest.mark.parametrize(("cluster_id", "commit"), [("predecessor", 9), ("cluster", 1)])
+def test_outdated_disks_record_no_departure(cluster_id: str, commit: int) -> None:
+    leader = ScriptedLeader()
+    assert leader.commit_durably()
+    record_departure(leader.chain, cluster_id, commit)
+    assert not has_departure(leader.chain, leader.head)

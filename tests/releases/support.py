@@ -2,6 +2,7 @@
 
 import importlib
 import json
+import re
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -58,6 +59,12 @@ class Sample:
             link.unlink()
             link.symlink_to(place / target)
         return place / "data"
+
+
+def mark_as_original(place: Path) -> None:
+    """Make the unpacked directories under ``place`` count as the ones that their nodes ran on, and not as a copy."""
+    for lease in place.rglob("lease-*"):
+        lease.write_bytes(re.sub(rb'"inode":\d+', b'"inode":%d' % lease.stat().st_ino, lease.read_bytes()))
 
 
 def samples(*, backups: bool = False) -> list[Any]:

@@ -14,7 +14,7 @@ import rayraft
 from rayraft.cli import app
 from rayraft.workflows.on_ray.workers import resume_workers
 from tests.releases.calls import HERE, keys_of, shown
-from tests.releases.support import Sample, samples, settings_for, users_code
+from tests.releases.support import Sample, mark_as_original, samples, settings_for, users_code
 
 pytestmark = pytest.mark.cluster
 Start = Callable[..., rayraft.Handle]
@@ -45,6 +45,7 @@ def test_group_stored_by_an_older_release_starts(
 ) -> None:
     cls, args, kwargs = users_code(sample, monkeypatch)
     found, data_dir = sample.found, sample.unpack(tmp_path)
+    mark_as_original(tmp_path)
     options = {"nodes": len(found["voters"]), "args": args, "kwargs": kwargs, "settings": settings_for(found)}
     name, _, shard = found["group"].partition("#")
     # Workers and due schedules change the state, so they resume only after it has been compared.

@@ -14,7 +14,7 @@ import rayraft
 from rayraft.raft.types import EntryKind
 from tests.releases.calls import HERE, shown
 from tests.releases.crashed import DIRECTORIES, FILE, SCRIPT
-from tests.releases.support import Disk
+from tests.releases.support import Disk, mark_as_original
 from tests.support import HANG_TIMEOUT, run
 from tests.tarballs import extract
 
@@ -78,6 +78,7 @@ def test_client_unwraps_stored_actor_handles(name: str, method: str, prefix: str
 def test_program_goes_on_in_a_new_ray_cluster(
     groups: dict[str, Any], start_group: Callable[..., Any], tmp_path: Path
 ) -> None:
+    mark_as_original(tmp_path)
     script: dict[str, Any] = {"__name__": "__main__"}
     exec(compile(SCRIPT.read_text().partition("\nif __name__")[0], SCRIPT.name, "exec"), script)
     settings = rayraft.Settings(replay_check="outcomes")  # the log names the patch release of Python that wrote it

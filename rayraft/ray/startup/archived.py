@@ -9,7 +9,7 @@ from functools import partial
 
 from rayraft.archive.chain import Chain
 from rayraft.archive.layout import check_shard_number
-from rayraft.archive.ownership import claim_for_restore, recorded_settings
+from rayraft.archive.ownership import claim_for_restore, has_departure, recorded_settings
 from rayraft.archive.records import RecordHeader
 from rayraft.archive.restoring import (
     RestorePoint,
@@ -195,7 +195,8 @@ def _take_over_and_restore(
             f"another cluster wrote to {chain.url} while {options.name!r} was starting. Start it again"
         )
     point = point_of(chain.url, claim)
-    closing = closing_entry(point, Attachment(options.archive, cluster_id, claim.epoch))
+    attachment = Attachment(options.archive, cluster_id, claim.epoch)
+    closing = closing_entry(point, attachment, is_outdated=head.is_retired or has_departure(chain, claim))
     return _restore_nodes(options, ArchiveSeed(chain.url, point, closing), cluster)
 
 

@@ -317,6 +317,7 @@ def _plan_resume(options: StartOptions, disk_survey: DiskSurvey) -> StartPlan:
     cluster_id = _cluster_id_to_resume(options, disk_survey)
     recovered_from = {identity.recovered_from for identity in _identities(disk_survey).values()} - {""}
     options = _with_ancestry(options, cluster_id, *recovered_from).with_template(launch=secrets.token_hex(8))
+    options = options.with_template(copy_id=disk_survey.copy_id(new_id=options.spec_template.launch))
     options = options.with_template(seed_key=max(identity.seed_key for identity in _identities(disk_survey).values()))
     template = replace(options.spec_template, machine=_initial_class(options, disk_survey))
     nodes = _nodes_to_resume(disk_survey)

@@ -27,9 +27,8 @@ def check_right_to_archive(
     history, ArchiveInUse, or ArchiveUnavailable.
     """
     reports = _reports_of_majority(group)
-    is_copy = _is_majority([each.own_archives is not None and url not in each.own_archives for each in reports])
     # Once this call has given up one shard's disks for the archive, the other shards must follow.
-    is_copy = is_copy and not attempt.superseded
+    is_copy = _is_copy(reports, url) and not attempt.superseded
     may_have_twin = _is_majority([report.may_have_twin for report in reports])
     if options.archive is None and not (is_copy or may_have_twin):
         return  # this process may have no access to the store, and the leader checks the history anyway
@@ -76,6 +75,15 @@ def check_right_to_archive(
                     )
                 if has_writer_stopped(newest, age):
                     return
+
+
+def is_copy_of_writer(group: GroupActors, url: str) -> bool:
+    """Return whether the group's disks are a copy, and ``url`` is the archive of their original. Raises NoQuorum."""
+    return _is_copy(_reports_of_majority(group), url)
+
+
+def _is_copy(reports: list[NodeReport], url: str) -> bool:
+    return _is_majority([each.own_archives is not None and url not in each.own_archives for each in reports])
 
 
 def _reports_of_majority(group: GroupActors) -> list[NodeReport]:

@@ -1,4 +1,4 @@
-"""Record whether a node's directory may be a copy, because a copy must not write to the original's archive.
+"""Record whether a node's directory may be a copy, which must not use the original's archive or run its workflows.
 
 The evidence is in the previous holder's lease, which the next holder replaces. This record keeps it, so that a second
 `start` on the same disks reaches the same verdict as the first. A directory that was never in doubt has no record.
@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from rayraft.errors import DamagedLog
 from rayraft.storage.files import write_file
-from rayraft.storage.guards.directory_lease import read_lease
+from rayraft.storage.guards.directory_lease import LeaseState, read_lease
 from rayraft.storage.guards.identity import IDENTITY_FILE
 from rayraft.storage.json_records import decode_record, encode_record
 from rayraft.storage.space import path_exists, translate_disk_errors
@@ -27,6 +27,7 @@ class Provenance(msgspec.Struct, frozen=True, kw_only=True):
     source: str = ""  # the directory that it was copied from, if that was on this host
     may_have_twin: bool = False  # an earlier holder is not known to have stopped, so this may be a live disk's snapshot
     launch: str = ""  # the `NodeSpec.launch` that may upload although the log does not say so
+    copy_id: str = ""  # see `NodeSpec.copy_id`
     format: int = PROVENANCE_FORMAT_VERSION
 
 
@@ -55,12 +56,23 @@ def record_previous_holder(directory: str | Path, process_state: Callable[[str],
     changes: dict[str, object] = {}
     if holder is not ProcessState.EXITED and not lease.is_released:
         changes["may_have_twin"] = True
-    # A move to another file system is a copy whose source is gone, which only the source's host can tell.
-    source = lease.directory if holder is ProcessState.EXITED else ""
-    was_moved = source != "" and _is_gone(Path(source, IDENTITY_FILE))
-    if lease.was_file_copied and not was_moved:
-        changes |= {"own_archives": (), "source": source}
+    if is_new_copy(lease, holder):
+        changes |= {"own_archives": (), "source": lease.directory if holder is ProcessState.EXITED else ""}
     _update(directory, **changes)
+
+
+def is_new_copy(lease: LeaseState, holder: ProcessState) -> bool:
+    """Return whether the directory was copied since ``holder`` used it."""
+    if not lease.was_file_copied:
+        return False
+    # A move to another file system is a copy whose source is gone, which only the source's host can tell.
+    is_source_known = holder is ProcessState.EXITED and lease.directory != ""
+    return not (is_source_known and _is_gone(Path(lease.directory, IDENTITY_FILE)))
+
+
+def record_copy(directory: str | Path, copy_id: str) -> None:
+    """Record that the directory belongs to the copy with this ID, for every later `start`. Raises DiskFailed."""
+    _update(directory, copy_id=copy_id)
 
 
 def record_archive_granted(directory: str | Path, url: str, launch: str = "") -> None:

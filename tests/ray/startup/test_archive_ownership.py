@@ -3,6 +3,7 @@
 import os
 import shutil
 import signal
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +27,27 @@ def test_archive_follows_the_newest_disks_and_keeps_its_settings(start: Start, a
     status = jobs.cluster.archive_status()
     assert (status.retention / DAY, status.max_backlog_bytes, status.interval) == (90, 5_000, 2)
     retired_archive_needs_a_takeover(start, archive, tmp_path)
+
+
+def order() -> None:
+    rayraft.sleep(days=1)
+
+
+def test_only_copies_of_a_coordinator_pause_its_runs(start: Start, tmp_path: Path) -> None:
+    def is_paused(coordinator: Any) -> bool:
+        status = rayraft.Flow(coordinator, "order").status()
+        coordinator.cluster.shutdown()
+        return "paused" in status
+
+    start = partial(start, rayraft.Coordinator)
+    original = start()
+    rayraft.Flow(original, "order", order).start(delay=DAY)
+    assert not is_paused(original)
+    retried = tmp_path / "retried"
+    assert not is_paused(start(data_dir=retried))
+    assert is_paused(start(data_dir=shutil.copytree(retried, tmp_path / "copy"), archive=False))
+    assert not is_paused(start(data_dir=retried, archive=False))
+    assert is_paused(start(data_dir=tmp_path / "empty"))
 
 
 def stop_after(jobs: Any, job: str) -> None:
