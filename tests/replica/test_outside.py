@@ -3,6 +3,7 @@
 import functools
 import importlib.metadata
 import io
+import linecache
 import logging
 import os
 import socket
@@ -34,6 +35,7 @@ from rayraft.machine.pickling.unpickling import ShippedClasses
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.types import NodeId
 from rayraft.workflows.engine.threads import adopt_threads
+from tests.replica.support import ask
 from tests.replica.test_agreement import Agreeing, refusals
 
 SIZES = pytest.mark.parametrize("voters", [(1,), (1, 2, 3)], ids=["one", "three"])
@@ -47,6 +49,11 @@ def read_once(path: str) -> str:
 def read_in_thread(path: Path) -> None:
     with ThreadPoolExecutor(1) as pool:
         pool.submit(path.read_text).result()
+
+
+@functools.cache
+def lasting_pool() -> ThreadPoolExecutor:
+    return ThreadPoolExecutor(1)
 
 
 def compute_in_thread(path: Path) -> None:
@@ -71,6 +78,7 @@ def import_module(path: Path) -> None:
 
 OUTSIDE_ACTIONS: dict[str, Callable[[Path], Any]] = {
     "read": lambda path: path.read_bytes(),
+    "line": lambda path: linecache.getline(str(path), 1),
     "write": lambda path: path.write_text("text"),
     "list": lambda path: os.listdir(path.parent),
     "glob": lambda path: list(path.parent.glob("*")),
@@ -125,6 +133,14 @@ class Importer:
     def load_cached(self, path: str) -> None:
         self.rows.append(read_once(path))
 
+    @rayraft.command
+    def load_in_pool(self, path: str) -> None:
+        self.rows.append(self.preview(path))
+
+    @rayraft.query
+    def preview(self, path: str) -> str:
+        return lasting_pool().submit(Path(path).read_text).result()
+
     @rayraft.query
     def state(self) -> list[str]:
         return self.rows
@@ -161,6 +177,34 @@ def test_thread_is_observed_in_a_process_that_has_run_a_workflow(upload: Path) -
     group = Agreeing(Importer, voters=(1,))
     group.call("act", "thread", str(upload))
     assert group.snapshot_count == 1
+
+
+def test_thread_that_a_query_has_started_is_observed_in_a_command(upload: Path) -> None:
+    group = Agreeing(Importer, voters=(1,))
+    with lasting_pool():
+        group.until(ask(group.elect(), "preview", str(upload)).__len__)
+        assert group.snapshot_count == 0
+        group.call("load_in_pool", str(upload))
+    lasting_pool.cache_clear()
+    assert group.snapshot_count == 1
+
+
+@SIZES
+def test_one_access_costs_one_snapshot(voters: tuple[NodeId, ...], upload: Path) -> None:
+    group = Agreeing(Importer, voters=voters)
+    results = group.elect().machine.observer.results
+    group.call("load_cached", str(upload))
+    salted_at = results.latest.entry
+    [warning] = group.warnings
+    assert warning.startswith("Importer.load_cached has used a file")
+    for _ in range(5):
+        group.call("load_cached", str(upload))
+    assert results.salted_at == salted_at
+    assert not group.warnings
+
+    read_once.cache_clear()
+    group.call("load_cached", str(upload))
+    assert results.salted_at > salted_at
 
 
 @SIZES
@@ -202,10 +246,11 @@ def test_replay_that_fills_a_cache_is_accepted_and_saved(voters: tuple[NodeId, .
     assert group.state() == ["first", "first"]
 
 
-def test_later_calls_that_use_a_cached_file_are_saved(upload: Path) -> None:
-    group = Agreeing(Importer, voters=(1,))
+def test_later_calls_that_use_a_cached_file_are_saved_once_the_group_is_idle(upload: Path) -> None:
+    group = Agreeing(Importer, voters=(1,), idle_snapshot_delay=1.0)
     for _ in range(2):
         group.call("load_cached", str(upload))
+    group.rest(5.0)
     read_once.cache_clear()
     upload.write_text("other")
     group.restart_all()

@@ -26,11 +26,11 @@ _PACKAGES_WITH_REAL_SOURCES = _INCIDENTAL_PACKAGES | {
 }
 # These read source code, or describe the installation. `importlib.resources` is not one: it reads the user's data too.
 _READERS_OF_INSTALLATION = (_INCIDENTAL_PACKAGES - {"importlib"}) | {
+    "_py_warnings",
     "importlib._bootstrap",
     "importlib._bootstrap_external",
     "importlib.metadata",
     "joblib.externals.loky.backend.context",
-    "linecache",
     "mimetypes",
     "platform",
     "threadpoolctl",

@@ -14,6 +14,7 @@ from weakref import WeakSet
 from rayraft.machine.ambient.callers import is_users_access, is_users_submission
 from rayraft.machine.ambient.time_zone import LOCAL_ZONE_FILE, ZONE_DIRECTORY
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
+from rayraft.machine.api.context import QUERY_TIME
 from rayraft.machine.code.modules import is_installed_file
 
 _READING_EVENTS = frozenset({"open", "os.listdir", "os.scandir", "glob.glob"})  # their first argument is a path
@@ -30,12 +31,12 @@ _EVENTS = frozenset(
     }
 )
 _constant_paths = [os.devnull, LOCAL_ZONE_FILE, "/etc/timezone", str(ZONE_DIRECTORY)]
-_helpers = WeakSet[threading.Thread]()  # the threads that commands have started, which a pool keeps for later ones
+_helpers = WeakSet[threading.Thread]()  # the threads that methods have started, which a pool keeps for later commands
 
 
 @cache
 def watch_outside() -> None:
-    """Add the hook, once. Python cannot remove it, but it does nothing outside a command."""
+    """Add the hook, once. Python cannot remove it, but it does nothing outside a user's method."""
     import zoneinfo  # it loads Python's build configuration, which a client does not need
 
     _constant_paths.extend(zoneinfo.TZPATH)
@@ -44,9 +45,12 @@ def watch_outside() -> None:
 
 def _on_event(event: str, args: tuple[Any, ...]) -> None:
     """Python calls this for every audit event of the process, such as each call of `id`."""
-    if event not in _EVENTS or APPLY_CONTEXT.entry_services is None:
+    if event not in _EVENTS:
         return
-    is_in_helper = not APPLY_CONTEXT.is_in_command()
+    query_starts_thread = event in _THREAD_EVENTS and QUERY_TIME.clock is not None
+    if APPLY_CONTEXT.entry_services is None and not query_starts_thread:
+        return
+    is_in_helper = not (query_starts_thread or APPLY_CONTEXT.is_in_command())
     if is_in_helper and not (_helpers and threading.current_thread() in _helpers):
         return
     frame = sys._getframe().f_back

@@ -125,6 +125,18 @@ def test_group_that_shrinks_to_one_node_continues_from_a_new_snapshot() -> None:
     check_replay(group)
 
 
+def test_pop_takes_no_more_snapshots_once_the_group_has_shrunk_to_one_node() -> None:
+    group = Agreeing(Frontier)
+    group.call("fill")
+    group.call("pop")
+    assert group.warnings
+    leader = group.elect()
+    leader.raft.propose_membership_changes([MembershipChange(ChangeKind.REMOVE, f.raft.id) for f in group.followers()])
+    group.rest(1)
+    group.call("pop")
+    check_replay(group)
+
+
 def test_pop_is_stored_as_soon_as_the_group_has_grown() -> None:
     group = Agreeing(Frontier, voters=(1, 2))
     leader = group.elect()
