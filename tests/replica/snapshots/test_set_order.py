@@ -5,6 +5,7 @@ from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 import rayraft
@@ -197,6 +198,21 @@ class Slotted:
 @pytest.mark.parametrize("value", [set(), {"key": [(frozenset("ab"),)]}, Slotted({1}), defaultdict(set, key={1})])
 def test_set_is_found_wherever_it_is(value: Any) -> None:
     assert holds_set([[value]])
+
+
+@pytest.mark.parametrize(
+    "hold",
+    [
+        lambda item: (np.array([item, None], object),),
+        lambda item: np.array([(1, item)], [("number", "i8"), ("item", "O")]),
+        lambda item: np.array([item, None], object).view(np.recarray),
+        lambda item: pytest.importorskip("pandas").DataFrame({"tags": [item], "number": [1]}),
+    ],
+    ids=["array", "fields", "subclass", "frame"],
+)
+@pytest.mark.parametrize("item", [{"tag"}, {"tag": 1}], ids=["set", "dict"])
+def test_set_is_found_in_an_array_of_objects(hold: Any, item: Any) -> None:
+    assert holds_set([hold(item)]) is (type(item) is set)
 
 
 def test_search_leaves_out_code_and_ends_in_a_cycle() -> None:
