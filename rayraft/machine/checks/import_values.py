@@ -12,6 +12,7 @@ from rayraft.machine.code.variables import CODE_TYPES, UNBOUND
 from rayraft.machine.code.varying_values import varies_without_edits
 from rayraft.machine.instance import Instance
 
+NAME_PREFIX = "the import-time value of "
 _HASH_BYTES = 6
 
 
@@ -27,7 +28,7 @@ def import_values(instance: Instance) -> dict[str, str]:
         if first.digest is not None and _is_input(first.value):
             digests[f"{scope.removeprefix('global ')}.{name}".lstrip(".")] = first.digest
     return {
-        f"the import-time value of {name} in class version {instance.version}": digest[:_HASH_BYTES].hex()
+        f"{NAME_PREFIX}{name} in class version {instance.version}": digest[:_HASH_BYTES].hex()
         for name, digest in digests.items()
     }
 

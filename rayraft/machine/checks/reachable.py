@@ -33,6 +33,17 @@ def reachable(roots: Iterable[Any]) -> Iterator[Any]:
         pending += objects
 
 
+def packages_in(roots: Iterable[Any]) -> set[str]:
+    """Return the top-level modules of the `reachable` classes and functions, and of all bases of the objects."""
+    named: dict[int, Any] = {}  # by ID
+    for value in reachable(roots):
+        kind = type(value)
+        each = value if issubclass(kind, (type, FunctionType, BuiltinFunctionType)) else kind
+        named[id(each)] = each
+    with_bases = (base for each in named.values() for base in getattr(each, "__mro__", [each]))
+    return {str(each.__module__).partition(".")[0] for each in with_bases}
+
+
 def _parts_of(value: Any) -> list[Any]:
     parts = gc.get_referents(value)
     kind: type = type(value)

@@ -1,6 +1,6 @@
 """What the commands of a user's class depend on besides the log, which may have changed by the time of a replay."""
 
-from rayraft.machine.checks.import_values import import_values
+from rayraft.machine.checks.import_values import NAME_PREFIX, import_values
 from rayraft.machine.checks.packages import InstalledPackages, UsedPackages
 from rayraft.machine.instance import Instance
 from rayraft.machine.outcomes import OutcomeRecorder
@@ -43,6 +43,14 @@ class ReplayInputs:
             self._current = key, InstalledPackages(versions)
             self._changes = None
         return self._current[1]
+
+    @property
+    def logged_environment(self) -> InstalledPackages | None:
+        """The ``environment`` of the last leader that has logged its own, or else this node's."""
+        if self.environment is None or self.leader_versions is None:
+            return self.environment
+        _, versions = self.leader_versions
+        return InstalledPackages({name: each for name, each in versions.items() if not name.startswith(NAME_PREFIX)})
 
     def changed_packages(self, term: int) -> str:
         """Describe the inputs that the class uses whose versions differ from those of the leader of ``term``.

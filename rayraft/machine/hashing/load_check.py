@@ -25,7 +25,7 @@ _TRUSTED_PACKAGES = sys.stdlib_module_names | {"rayraft"}  # see `rayraft.machin
 class SavedHash(msgspec.Struct, array_like=True):
     """Follows the object in a snapshot. Version 2.0.0 does not read it."""
 
-    conditions: str  # another class or other packages may give another hash
+    conditions: str  # the class version and the digest tag
     digest: bytes
 
 
@@ -43,12 +43,20 @@ def write_hash(stream: BinaryIO, obj: Any, conditions: str) -> None:
 
 
 def changed_hash(stream: BinaryIO, copy: Any, conditions: str) -> bytes | None:
-    """Return the hash of the ``copy`` that was just loaded from ``stream``, if the saved object had another."""
+    """Return the hash of the ``copy`` that was just loaded from ``stream``, if the saved object had another.
+
+    Other packages may be the cause as well, because a node that has them may still be compared with the saving one.
+    """
     with suppress(msgspec.DecodeError):  # the snapshot has none
         saved = msgspec.msgpack.decode(stream.read(), type=SavedHash)
-        if saved.conditions == conditions and (digest := _object_digest(copy)) != saved.digest:
+        is_comparable = _without_packages(saved.conditions) == _without_packages(conditions)
+        if is_comparable and (digest := _object_digest(copy)) != saved.digest:
             return digest
     return None
+
+
+def _without_packages(conditions: str) -> str:
+    return conditions.partition(":")[0]
 
 
 def _object_digest(obj: Any) -> bytes:

@@ -3,12 +3,15 @@
 import hashlib
 from typing import BinaryIO
 
+from rayraft.machine.checks.packages import PYTHON
+from rayraft.machine.checks.reachable import packages_in
 from rayraft.machine.checks.replay_inputs import ReplayInputs
 from rayraft.machine.hashing import load_check, tags
 from rayraft.machine.hashing.columns import hash_chunk
 from rayraft.machine.hashing.tags import TaggedContent, UnchangedContent
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.sessions import SessionTable
+from rayraft.machine.user_code import UserCall
 from rayraft.machine.wire.requests import CHUNK_RULES, LINEAR_DIGEST_RULES, SECOND_DIGEST_RULES
 
 
@@ -64,15 +67,36 @@ class StateDigests:
             return self.tag + tags.LINEAR + self._reload_tag
         return self.tag + tags.CHUNKED if self._sessions.rules >= CHUNK_RULES else self.tag
 
+    def with_logged_packages(self, tag: str) -> str:
+        """Return what becomes of a `comparison_tag` if the digest has the flag `HASHES_AS_LOGGED`."""
+        return tag.replace(tags.tag_of(self._inputs.environment), tags.tag_of(self._inputs.logged_environment), 1)
+
     def for_comparison(self) -> bytes:
         """Return the hash that replicas compare, then one without the images if there are any, and a byte of flags."""
         content = self._new_stand_in()
         digest = self.with_sessions(self._logged_digest(content))
-        if not (isinstance(content, TaggedContent) and content.images.has_images):
-            return digest + bytes([content.flags])
+        has_images = isinstance(content, TaggedContent) and content.images.has_images
+        flags = content.flags
+        if self._hashes_as_logged(has_images=has_images):
+            flags |= tags.HASHES_AS_LOGGED
+        if not has_images:
+            return digest + bytes([flags])
         if self._sessions.rules >= SECOND_DIGEST_RULES:  # a replay must reproduce at least what is outside the images
             digest += self._logged_digest(TaggedContent(self.tag, omits_images=True))
-        return digest + bytes([content.flags | tags.HAS_IMAGES])
+        return digest + bytes([flags | tags.HAS_IMAGES])
+
+    def _hashes_as_logged(self, *, has_images: bool) -> bool:
+        """Return whether the logged packages differ from this node's, but in none that the digest depends on."""
+        own, logged = self._inputs.environment, self._inputs.logged_environment
+        if own is None or logged is None or own == logged:
+            return False
+        changed = own.changes_since(logged.versions).keys()
+        if PYTHON in changed:
+            return False
+        if has_images and not changed.isdisjoint(self._inputs.used_packages()):  # a hook may call any of those
+            return False
+        with UserCall():
+            return changed.isdisjoint(packages_in(self._machine.instance.roots()))
 
     def for_operators(self) -> bytes:
         """Return a hash of the object alone, in a form that every member computes."""

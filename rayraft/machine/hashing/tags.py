@@ -2,6 +2,9 @@
 
 Equal states can hash differently with other packages or another version of rayraft. So equal hashes always agree, but
 unequal hashes prove a difference only if their tags are equal.
+
+A node takes the tag of the packages in the log, which are a leader's, if they would give its state the same hash. So
+only Python and the packages of objects in the state keep nodes from being compared.
 """
 
 from enum import Enum
@@ -25,6 +28,7 @@ CHUNKED = "+chunks"  # in the tag of a comparison whose digests use `rayraft.mac
 LINEAR = "+linear"  # likewise for `rayraft.machine.hashing.linear`
 HAS_ENUMS = 2  # a flag in the last byte of `StateDigests.for_comparison`
 HAS_IMAGES = 4  # likewise (`rayraft.machine.hashing.images`)
+HASHES_AS_LOGGED = 8  # likewise: the logged packages are not this node's, but would give the same digest
 
 
 def tag_of(environment: InstalledPackages | None, scheme: int = DIGEST_SCHEME) -> str:
