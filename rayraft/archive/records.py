@@ -57,6 +57,7 @@ class ArchivedSnapshot(msgspec.Struct, frozen=True, omit_defaults=True):
     part_bytes: int
     # Whether it consists of files. Its parts are then listed in an object, and some may belong to earlier snapshots.
     has_part_list: bool = False
+    seed_number: int = 1  # of the hash seed with which a lone replica ran the later entries
 
     @property
     def meta(self) -> SnapshotMeta:

@@ -86,6 +86,7 @@ class Archiving:
         self.attachment: Attachment | None = None  # as of the last `on_attachment_changed`
         self.wake_writer: Callable[[], None] = lambda: None
         self.launch = ""  # the `Attachment.launch` that this node waits for, if any
+        self.seed_number = 1  # of this process's hash seed (`rayraft.ray.process.hash_seed`)
         self.store_requests = 0
         self.is_draining = False  # no more commands are accepted, because the group is shutting down
         self._drain_until = 0.0
@@ -277,6 +278,7 @@ class Archiving:
             is_awaited=bool(self._held_replies),
             is_final=self.is_draining and last == raft.log.last,
             wanted_snapshot_index=max(self._wanted_snapshot_index, snapshot_goal, self._recorded_salt_index()),
+            seed_number=self.seed_number if self._compaction.has_lone_snapshot else 1,
         )
 
     def entries(self, low: int, high: int, max_bytes: int) -> list[Entry]:

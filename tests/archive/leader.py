@@ -42,6 +42,7 @@ class ScriptedLeader:
         self.term, self.clock_error, self.downtime, self.dates_entries = 1, 0.0, 0.0, True
         self.is_awaited = self.is_final = False
         self.wanted_snapshot_index = 0
+        self.seed_number = 1
         self.progress = UploadProgress("", 0, 0, 0.0, (), is_released=False)
         create_archive(self.chain, "group", "cluster", self.now, "Class", b"class" if is_new else None, 1)
         self.writer = ArchiveWriter(
@@ -114,6 +115,7 @@ class ScriptedLeader:
             is_awaited=self.is_awaited,
             is_final=self.is_final,
             wanted_snapshot_index=self.wanted_snapshot_index,
+            seed_number=self.seed_number,
         )
 
     def entries(self, low: int, high: int, max_bytes: int) -> list[Entry]:

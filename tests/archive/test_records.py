@@ -105,7 +105,7 @@ def test_largest_possible_record_header_fits_within_the_header_size_limit() -> N
         "ancestors": (new_cluster_id(),) * MAX_ANCESTORS,
         "last_command": (big, big),
         "branch": (big, big),
-        "base": ArchivedSnapshot(big, big, big, big, big),
+        "base": ArchivedSnapshot(big, big, big, big, big, True, big),
         "gaps": ((time, time),) * MAX_GAPS,
         "is_retired": False,
         "clock": ClockReading(big, time, time),

@@ -136,6 +136,21 @@ def test_small_snapshot_is_uploaded_only_on_request_and_then_at_once() -> None:
     assert snapshot_count(leader) == before + 1
 
 
+def test_snapshot_with_another_hash_seed_is_uploaded_at_once_and_only_once() -> None:
+    leader = ScriptedLeader()
+    assert leader.commit_durably()
+    leader.request_snapshot()
+    leader.seed_number = 2
+    leader.run(0.001)
+    base = leader.head.base
+    assert base is not None
+    assert (base.index, base.seed_number) == (leader.snapshot.index, 2)
+    leader.commit()
+    leader.request_snapshot()
+    leader.run(10.0)
+    assert leader.head.base == base
+
+
 def test_new_leader_replaces_a_wanted_snapshot_that_predates_its_claim() -> None:
     leader = ScriptedLeader()
     assert leader.commit_durably()

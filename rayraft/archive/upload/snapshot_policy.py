@@ -99,7 +99,10 @@ class SnapshotPolicy:
 
     def is_awaited(self, head: RecordHeader, position: LogPosition) -> bool:
         """Return whether the archive needs the node's snapshot or a later one, however little replay it saves."""
-        return head.base is not None and head.base.index < position.wanted_snapshot_index <= position.snapshot.index
+        if head.base is None or head.base.index >= position.snapshot.index:
+            return False
+        has_other_seed = head.base.seed_number != position.seed_number
+        return has_other_seed or head.base.index < position.wanted_snapshot_index <= position.snapshot.index
 
     def can_append(self, entries: Sequence[Entry], base: ArchivedSnapshot) -> bool:
         """Return False, and require a newer snapshot, if ``base`` has applied a command that these entries skip."""

@@ -33,7 +33,9 @@ class SnapshotUpload:
         """``skips_log`` means that the archive continues from this snapshot without the entries before it."""
         self.meta, self.skips_log, self.log_bytes = position.snapshot, skips_log, position.log_bytes
         size, has_files = position.snapshot_bytes, position.snapshot_has_files
-        self.snapshot = ArchivedSnapshot(self.meta.index, self.meta.term, claim, size, part_bytes, has_files)
+        self.snapshot = ArchivedSnapshot(
+            self.meta.index, self.meta.term, claim, size, part_bytes, has_files, position.seed_number
+        )
         self._previous = previous
         self._remaining: deque[Callable[[], None]] | None = None  # one call per object
         self._crc = 0  # of the parts of the current file that are uploaded

@@ -33,6 +33,7 @@ class LogPosition(NamedTuple):
     shard_count: int = 0  # see `RecordHeader`
     is_halted: bool = False  # then it does not know the log time, and ``clock_offset`` is an estimate
     wanted_snapshot_index: int = 0  # the least index of the archive's snapshot, if a replay may not be possible
+    seed_number: int = 1  # see `ArchivedSnapshot`
 
 
 class UploadProgress(NamedTuple):

@@ -36,6 +36,7 @@ from rayraft.ray.discovery.names import SHARD_DIRECTORY_PREFIX, is_shard, list_g
 from rayraft.ray.dispatch import call_node
 from rayraft.ray.machines.disk_survey import Disk, DiskKind, DiskSurvey
 from rayraft.ray.machines.survey_tasks import set_disk_aside_remotely
+from rayraft.ray.process.hash_seed import restored_key
 from rayraft.ray.spec import ArchiveSeed
 from rayraft.ray.startup.attempt import ArchiveClaimLost
 from rayraft.ray.startup.facts import StoppedGroup
@@ -169,7 +170,8 @@ def _set_aside(options: StartOptions, stale: list[Disk], disks: DiskSurvey) -> D
 def _with_archived_class(options: StartOptions, chain: Chain, point: RestorePoint) -> StartOptions:
     """Return options that start from the archived initial class. `start` then upgrades it as after a restart."""
     initial_class = chain.content(point.base.class_name)
-    seed_key = "" if is_shard(options.name) else options.ancestors[0]  # the one that the archived log ran with
+    key = "" if is_shard(options.name) else options.ancestors[0]  # the one that the archived log ran with
+    seed_key = restored_key(key, point.base.seed_number)
     return options.with_template(machine=initial_class, keep_class=point.machine_version > 0, seed_key=seed_key)
 
 

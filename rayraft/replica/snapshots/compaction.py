@@ -234,6 +234,12 @@ class Compaction:
     def _is_lone(self) -> bool:
         return self._machine.queries.has_user_class and self._raft.configuration.voters_with_state() == {self._raft.id}
 
+    @property
+    def has_lone_snapshot(self) -> bool:
+        """Whether this node was already lone at its recorded snapshot."""
+        voters = self._store.snapshot().configuration.voters_with_state()
+        return self._machine.queries.has_user_class and voters == {self._raft.id}
+
     def _replays_sets(self, index: int) -> bool:
         """Return whether invariant 10 covers all replays of an entry. A restore may start from an older snapshot."""
         voters = self._raft.log.configurations.in_effect_at(index).voters_with_state()
@@ -301,8 +307,13 @@ class Compaction:
         self.has_work = True
 
     def request_snapshot_if_left_alone(self) -> None:
-        """Make the state equal to its replay, once the group has shrunk to this node (invariant 10)."""
-        if self._may_differ_from_replay and not (self.has_work or self.last_snapshot_error) and self._is_lone:
+        """Make the state equal to its replay, once the group has shrunk to this node (invariant 10).
+
+        An archive needs a snapshot from then on too, because a restore replays all later entries with one hash seed.
+        """
+        is_needed_by_archive = self._archive.attachment is not None and not self.has_lone_snapshot
+        is_needed = self._may_differ_from_replay or is_needed_by_archive
+        if is_needed and not (self.has_work or self.last_snapshot_error) and self._is_lone:
             self.request_snapshot()
 
     def cancel_background_save(self) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import rayraft
-from rayraft.ray.process.hash_seed import hash_seed
+from rayraft.ray.process.hash_seed import hash_seed, restored_key, seed_key, seed_number
 from rayraft.ray.process.node_disk import NodeDisk
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeSpec
@@ -46,6 +46,17 @@ def test_directory_keeps_the_seed_for_a_group_with_another_id(tmp_path: Path) ->
     identity = read_identity(tmp_path)
     assert identity is not None
     assert hash_seed(replace(SPEC, cluster_id="recovered", seed_key=identity.seed_key)) == hash_seed(SPEC)
+
+
+@pytest.mark.parametrize(("group", "key"), [("crawler", "first"), ("crawler#1", "")], ids=["group", "shard"])
+def test_first_node_of_each_restore_gets_the_seed_of_the_archives_writer(group: str, key: str) -> None:
+    writer = replace(SPEC, group=group, object_id="object")
+    for node_id in (1, 3, 2):
+        writer = replace(writer, node_id=node_id)
+        restored = replace(writer, node_id=1, cluster_id="next", seed_key=restored_key(key, seed_number(writer)))
+        assert hash_seed(restored) == hash_seed(writer)
+        assert hash_seed(replace(restored, seed_key=seed_key(restored))) == hash_seed(writer), "as after a restart"
+        writer = restored
 
 
 @pytest.mark.cluster

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 import rayraft
+from rayraft.machine.archive_state import ArchiveSettings, Attach, Attachment, encode_control
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.membership import ChangeKind, MembershipChange
@@ -124,6 +125,28 @@ def test_group_that_shrinks_to_one_node_continues_from_a_new_snapshot() -> None:
     leader.raft.propose_membership_changes([MembershipChange(ChangeKind.REMOVE, f.raft.id) for f in group.followers()])
     group.rest(1)
     check_replay(group)
+
+
+def test_node_that_is_left_alone_offers_its_archive_a_snapshot_with_its_seed() -> None:
+    group = Agreeing(Frontier)
+    leader = group.elect()
+    archiving = leader.writes.archiving
+    archiving.seed_number = 7
+    attachment = Attachment(ArchiveSettings("memory://", 60.0, 1 << 20, 1.0), cluster_id="", epoch=1)
+    leader.submit(encode_control(Attach(attachment), 1), bool)
+    group.call("note")
+    position = archiving.position()
+    assert position is not None
+    assert position.seed_number == 1
+
+    noted = leader.raft.log.applied
+    leader.raft.propose_membership_changes([MembershipChange(ChangeKind.REMOVE, f.raft.id) for f in group.followers()])
+    group.rest(2)
+    position = archiving.position()
+    assert position is not None
+    assert position.seed_number == 7
+    assert position.snapshot.index > noted
+    assert leader.counters.snapshots == 1
 
 
 def test_pop_takes_no_more_snapshots_once_the_group_has_shrunk_to_one_node() -> None:
