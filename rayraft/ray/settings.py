@@ -94,8 +94,8 @@ class Settings:
     # The heartbeat interval of a leader that has had no work for five election timeouts. If its machine becomes
     # unreachable while idle, detection takes up to this much longer. None keeps the normal interval.
     idle_heartbeat_interval: float | None = 2.0
-    # An object with a `DiskDict` also takes a snapshot once the entries since the last one took this long to apply,
-    # which limits the replay after a crash. None disables these snapshots.
+    # A node also takes a snapshot once the entries since the last one took this long to apply, or five times as long
+    # for an object without a `DiskDict`. That limits the replay after a crash. None disables these snapshots.
     max_replay_time: float | None = 1.0
     # Whether leadership moves to a voter that would serve most calls clearly faster, such as one in the callers' zone.
     follow_workload: bool = True

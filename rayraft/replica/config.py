@@ -42,8 +42,8 @@ class ReplicaConfig:
     silence: float = 90.0
     # Requests that are waiting when a turn starts are batched into entries of at most this size.
     max_entry_bytes: int = 1 << 20
-    # A state on disk also gets a snapshot once the entries since the last one took this long to apply, or as long as
-    # that snapshot took if that is longer. None disables this.
+    # A snapshot is also due once the entries since the last one took this long to apply, or longer if the state is in
+    # memory or costly to save (`rayraft.replica.snapshots.compaction_policy.replay_limit`). None disables this.
     max_replay_time: float | None = None
     # Whether leadership moves to a voter that is closer to most callers (`rayraft.replica.leader_locality`).
     follow_workload: bool = True

@@ -57,10 +57,11 @@ class ReplicaLatencies:
         # Proposals that are not applied yet, as (last index, time proposed, request count).
         self.in_flight_proposals: deque[tuple[int, float, int]] = deque()
 
-    def on_applied(self, index: int, begin: float) -> None:
-        """Record that the entries up to ``index`` have been applied since time ``begin``."""
+    def on_applied(self, index: int, begin: float) -> float:
+        """Record that the entries up to ``index`` have been applied since time ``begin``. Return the duration."""
         now = self._clock()
-        self.apply.add(now - begin)
+        seconds = now - begin
+        self.apply.add(seconds)
         proposals = self.in_flight_proposals
         while proposals:
             last_index, proposed_at, request_count = proposals[0]
@@ -68,6 +69,7 @@ class ReplicaLatencies:
                 break
             proposals.popleft()
             self.commit.add(now - proposed_at, request_count)
+        return seconds
 
     def drop_in_flight(self) -> None:
         """Discard the in-flight requests."""

@@ -31,7 +31,7 @@ STEPS_PER_ROUND = 3
 TIMEOUT_S = 180
 OPTIONS = {
     "supervise": False,  # a supervisor would repair what the test looks for
-    "settings": rayraft.Settings(digest_entries=20, snapshot_trailing=0),
+    "settings": rayraft.Settings(digest_entries=20, snapshot_trailing=0, max_replay_time=None),  # keeps the log
     "timeout": TIMEOUT_S,
     "start_timeout": TIMEOUT_S,
 }

@@ -53,6 +53,7 @@ UNSUPPORTED_PAIRS = [
 ]
 SUPPORTED_PAIRS: set[FeaturePair] = {*map(frozenset, combinations(Feature, 2))} - {*map(frozenset, UNSUPPORTED_PAIRS)}
 LARGE_CHUNK_BYTES = 10_000  # for snapshots that include a class, or a shard's slots
+APPLY_SECONDS = 0.0002  # for each entry, in the runs that limit the replay time
 MESSAGE_LOSS, DUPLICATES = "message-loss", "duplicates"
 
 
@@ -151,8 +152,14 @@ def _with_bandwidth(plan: Plan) -> Plan:
     return replace(plan, link_bytes_per_second=random_stream(plan.seed, "bandwidth").choice((4_000, 20_000, 100_000)))
 
 
-def _with_idle_snapshots(plan: Plan) -> Plan:
-    return replace(plan, idle_snapshot_delay=random_stream(plan.seed, "idle snapshots").choice((0.1, 0.3, 1.0)))
+def _with_planned_snapshots(plan: Plan) -> Plan:
+    rng = random_stream(plan.seed, "idle snapshots")
+    return replace(
+        plan,
+        idle_snapshot_delay=rng.choice((0.1, 0.3, 1.0)),
+        apply_seconds=APPLY_SECONDS,
+        max_replay_time=APPLY_SECONDS * rng.choice((1, 3, 10)),
+    )
 
 
 def _with_poison_commands(plan: Plan) -> Plan:
@@ -197,5 +204,5 @@ _ADJUSTMENTS = {
     Feature.BACKGROUND_SYNC: _with_slow_disks,
     Feature.FRAGMENTS: _with_fragments,
     Feature.BANDWIDTH: _with_bandwidth,
-    Feature.PLANNED_SNAPSHOTS: _with_idle_snapshots,
+    Feature.PLANNED_SNAPSHOTS: _with_planned_snapshots,
 }

@@ -87,6 +87,7 @@ class CheckedMachine(ReplicatedMachine):
         node.effects.fault_point(APPLY_ENTRY)
         node.world.invariants.before_apply(node.id, entry)
         replies = super().apply(entry, target)
+        node.effects.iteration_seconds += node.world.plan.apply_seconds
         node.world.invariants.after_apply(node.id, entry, replies)
         if self.inputs.recorder is not None and self.inputs.recorder.commands:
             node.installation.after_commands(entry)

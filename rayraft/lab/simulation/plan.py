@@ -40,7 +40,7 @@ class Feature(enum.Enum):
     GROUP_COMMIT = "group-commit"
     BANDWIDTH = "bandwidth"  # a link carries few bytes per second, so messages queue up
     REPLAY_CHECK = "replay-check"  # nodes restart with other package versions
-    PLANNED_SNAPSHOTS = "planned-snapshots"  # when the object is idle, and before a stop
+    PLANNED_SNAPSHOTS = "planned-snapshots"  # when the object is idle, when a replay would be long, and before a stop
     STREAMED_QUERIES = "streamed-queries"  # clients send reads among their commands
 
 
@@ -207,6 +207,8 @@ class Plan:
     fragment_bytes: int = 0  # requests of more than twice this size are split; 0 splits none
     link_bytes_per_second: int = 0  # 0 means no limit
     idle_snapshot_delay: float | None = None
+    apply_seconds: float = 0.0  # the time that an entry takes to apply
+    max_replay_time: float | None = None
     shard: int = 0  # this group's shard number
 
     def has(self, feature: Feature) -> bool:
@@ -273,6 +275,7 @@ class Plan:
             max_entry_bytes=300,
             silence=HEARTBEAT_TIMEOUT,
             idle_snapshot_delay=self.idle_snapshot_delay,
+            max_replay_time=self.max_replay_time,
         )
 
     def draw_clock_rate(self, rng: random.Random) -> float:

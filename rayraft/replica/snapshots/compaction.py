@@ -13,6 +13,7 @@ from rayraft.replica.applying import EntryApplier
 from rayraft.replica.faults.divergence_check import DivergenceCheck
 from rayraft.replica.memory.heap import collect_all
 from rayraft.replica.memory.pausing import Unfinished
+from rayraft.replica.memory.stopwatch import Stopwatch
 from rayraft.replica.queries.standby_thread import on_node_thread
 from rayraft.replica.shared import Shared
 from rayraft.replica.snapshots.set_order import SetSearch
@@ -85,7 +86,8 @@ class Compaction:
         self._interval_bytes: dict[int, int] = {}
         self._recent_entry_sizes = deque[int](maxlen=self._config.snapshot_trailing)  # of applied entries, in log order
         self._snapshot_began_at = 0.0
-        self._last_snapshot_seconds = 0.0  # how long the last snapshot took to save
+        self._last_snapshot_seconds = 0.0  # from the start of the last snapshot until this node found it saved
+        self._stopwatch = Stopwatch(shared.clock)  # of the last save and its trial load
         self._snapshot_requested = False
         self._leadership_transfer_attempted = False  # for the snapshot that is due
         self._first_index_to_keep = 0  # the first log index to keep once the snapshot in progress is durable
@@ -105,7 +107,7 @@ class Compaction:
     # --- notifications from the replica -------------------------------------------------------------------------------
 
     def on_applied(self, entries: Sequence[Entry], replay_seconds: float) -> None:
-        """Count newly applied entries toward the next snapshot. ``replay_seconds`` is 0 for a state in memory."""
+        """Count newly applied entries toward the next snapshot. Applying them took ``replay_seconds``."""
         interval = self._interval
         for entry in entries:
             size = len(entry.data) + ENTRY_OVERHEAD_BYTES
@@ -115,10 +117,9 @@ class Compaction:
         entry_count = entries[-1].index - interval.start_index
         if entry_count >= interval.max_entries or interval.log_bytes >= self._config.snapshot_bytes:
             self.has_work = True
-        if replay_seconds:
-            interval.replay_seconds += replay_seconds
-            if not self.has_work:
-                self.has_work = self._is_replay_too_long()
+        interval.replay_seconds += replay_seconds
+        if interval.replay_seconds >= interval.max_replay_seconds and not self.has_work:
+            self.has_work = self._is_replay_too_long()
 
     def on_state_replaced(self, index: int) -> None:
         """Record that the state was rebuilt from a snapshot at ``index`` and the entries after it."""
@@ -264,10 +265,18 @@ class Compaction:
     def _snapshot_due(self) -> bool:
         return policy.is_snapshot_due(self._config, self._interval, self._raft.log.applied)
 
+    @property
+    def snapshot_seconds(self) -> float:
+        """The cost of the last snapshot. For a state in memory, that includes the digest that verifies it."""
+        if not self._instance.is_in_memory:
+            return self._last_snapshot_seconds
+        return self._stopwatch.seconds + self._divergence_check.digest_seconds
+
     def _is_replay_too_long(self) -> bool:
-        """Return whether a state on disk should be saved early, because that is cheaper than replaying the log."""
-        limit = self._config.max_replay_time
-        if limit is None or self._interval.replay_seconds < max(limit, self._last_snapshot_seconds):
+        """Return whether the state should be saved early, because that is cheaper than replaying the log."""
+        limit = policy.replay_limit(self._config, self.snapshot_seconds, is_in_memory=self._instance.is_in_memory)
+        self._interval.max_replay_seconds = limit
+        if self._interval.replay_seconds < limit:
             return False
         return self._pending_snapshot is None and not self.is_snapshot_in_use  # invariant 7
 
@@ -383,12 +392,15 @@ class Compaction:
         pause = self._apply_pause.at(index)
         if not self._is_lone:
             self._set_search = None
-            self._snapshotter.begin(meta, self._machine.save, pause, trial_for(self._machine))
-            return
-        if self._must_reload:  # as of the last snapshot
+        elif self._set_search is None:
+            self._set_search = SetSearch(self._instance.roots, self._machine.save)
+        elif self._must_reload:  # as of the last snapshot
             self._apply_pause.pause_for_reader(Unfinished(self._is_about_to_reload), index)
-        self._set_search = self._set_search or SetSearch(self._instance.roots, self._machine.save)
-        self._snapshotter.begin(meta, self._set_search.search_and_save, pause, trial_for(self._machine))
+        save = self._machine.save if self._set_search is None else self._set_search.search_and_save
+        trial = trial_for(self._machine)
+        stopwatch = self._stopwatch
+        stopwatch.reset()
+        self._snapshotter.begin(meta, stopwatch.timed(save), pause, None if trial is None else stopwatch.timed(trial))
 
     def _is_about_to_reload(self) -> bool:
         is_waiting_for_digest = self._pending_snapshot is not None and self._divergence_check.digester.busy

@@ -3,12 +3,18 @@
 from collections.abc import Collection, Mapping, Reversible
 from dataclasses import dataclass
 from itertools import accumulate
+from math import inf
 
 from rayraft.machine.archive_state import ArchiveState
 from rayraft.raft.progress import FollowerProgress
 from rayraft.raft.quorum import UNBOUNDED_INDEX
 from rayraft.raft.types import NodeId, SnapshotMeta
 from rayraft.replica.config import ReplicaConfig
+
+# A snapshot of a state in memory is a pass over all of it, so it is due later than one of a state on disk: after this
+# multiple of ``max_replay_time``. The replay can grow to twice that, until a comparison has verified the snapshot.
+MEMORY_REPLAY_TIME_FACTOR = 5
+REPLAY_SECONDS_PER_SNAPSHOT_SECOND = 10  # for a state in memory
 
 
 @dataclass(slots=True)
@@ -18,7 +24,8 @@ class Interval:
     start_index: int
     max_entries: int
     log_bytes: int = 0
-    replay_seconds: float = 0.0  # counted only for a state on disk
+    replay_seconds: float = 0.0  # the time that applying the entries took
+    max_replay_seconds: float = 0.0  # the last result of `replay_limit`, so that a put need not compute it
 
 
 def first_interval(config: ReplicaConfig, node: NodeId, members: Collection[NodeId], start_index: int) -> Interval:
@@ -31,6 +38,17 @@ def first_interval(config: ReplicaConfig, node: NodeId, members: Collection[Node
 def is_snapshot_due(config: ReplicaConfig, interval: Interval, applied: int) -> bool:
     entries = applied - interval.start_index
     return entries >= interval.max_entries or (entries > 0 and interval.log_bytes >= config.snapshot_bytes)
+
+
+def replay_limit(config: ReplicaConfig, snapshot_seconds: float, *, is_in_memory: bool) -> float:
+    """Return the replay time at which a snapshot is due, if the last one cost ``snapshot_seconds``."""
+    if config.max_replay_time is None:
+        return inf
+    if not is_in_memory:
+        return max(config.max_replay_time, snapshot_seconds)
+    return max(
+        MEMORY_REPLAY_TIME_FACTOR * config.max_replay_time, REPLAY_SECONDS_PER_SNAPSHOT_SECOND * snapshot_seconds
+    )
 
 
 def trailing_entry_count(config: ReplicaConfig, entry_sizes: Reversible[int]) -> int:
