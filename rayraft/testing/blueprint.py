@@ -127,6 +127,7 @@ class Blueprint:
     def _replay(self, entries: list[Entry]) -> tuple[bytes, bytes]:
         """Return the digests of a second replica that has applied ``entries``."""
         second = self.build()
+        second.skip_sleeps(lambda entry: True)
         for entry in entries:
             second.apply(entry)
         return second.digests.for_this_process()

@@ -11,13 +11,15 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from datetime import UTC, date, datetime, tzinfo
 from functools import partial
+from numbers import Integral
 from typing import Any
 
 from rayraft.machine.ambient.callers import is_in_current_command, is_users_reading
 from rayraft.machine.ambient.entry_clock import NS_PER_MS, Reading
+from rayraft.machine.ambient.outside import has_helper_threads
 from rayraft.machine.api.apply_context import APPLY_CONTEXT, CONSTRUCTOR
 from rayraft.machine.api.context import QUERY_TIME, now, wall_time
-from rayraft.machine.wire.requests import SYSTEM_CALL_RULES
+from rayraft.machine.wire.requests import SLEEP_RULES, SYSTEM_CALL_RULES
 from rayraft.util.redirect import Function, builtin_subclass, redirect_builtin, redirect_class_method
 
 NS_PER_SECOND = 1_000_000_000
@@ -127,11 +129,18 @@ def _format_time(position: int, original: Function, *args: Any) -> Any:
 
 
 def _sleep(original: Function, seconds: float, /) -> None:
-    original(seconds)
+    original(0 if _can_skip_sleep(seconds) else seconds)
     if is_in_current_command():
         assert APPLY_CONTEXT.entry_services is not None
         _read_entry_clock()
         APPLY_CONTEXT.entry_services.clock.skip(float(seconds))
+
+
+def _can_skip_sleep(seconds: float) -> bool:
+    """A replay need not wait, unless the sleep must raise as it did, or may be giving a thread time to finish."""
+    is_replay = is_in_current_command() and APPLY_CONTEXT.is_replay and not APPLY_CONTEXT.entry_predates(SLEEP_RULES)
+    is_valid = isinstance(seconds, float | Integral) and 0 <= seconds <= threading.TIMEOUT_MAX
+    return is_replay and is_valid and not has_helper_threads()
 
 
 def _today(cls: type[date], original: Function) -> date:

@@ -43,6 +43,11 @@ def watch_outside() -> None:
     sys.addaudithook(_on_event)
 
 
+def has_helper_threads() -> bool:
+    """Return whether a thread that the user's methods have started still exists."""
+    return bool(_helpers)
+
+
 def _on_event(event: str, args: tuple[Any, ...]) -> None:
     """Python calls this for every audit event of the process, such as each call of `id`."""
     if event not in _EVENTS:

@@ -33,6 +33,7 @@ class ApplyContext:
         "hashes_linearly",
         "index",
         "is_in_guard",
+        "is_replay",
         "leader_validated_calls",
         "on_outside",
         "rules",
@@ -51,6 +52,7 @@ class ApplyContext:
         self.services: Services | None = None  # set only while a command runs
         self.entry_services: Services | None = None  # set for the whole entry, if it may run a user's code
         self.is_in_guard = False  # a command's guard is running, without the services
+        self.is_replay = False  # the entry of a user's class has run before, on this node or on its leader
         self.leader_validated_calls = False  # the leader was able to unpickle the command's arguments
         self.index = 0  # of the command's entry
         self.seed, self.wall_time = b"", 0  # those of the command's `CommandBatch`

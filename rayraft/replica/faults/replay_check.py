@@ -87,6 +87,15 @@ class ReplayCheck:
     def on_leader_contact(self, term: int, commit: int) -> None:
         self._first_contact = self._first_contact or (term, commit)
 
+    def has_run_before(self, entry: Entry) -> bool:
+        """Return whether ``entry``, which is about to be applied, is replayed, or is applied again for a rebuild."""
+        if self._inputs.recorder is None:
+            return False
+        contact = self._first_contact
+        if contact is None or entry.term < contact[0]:
+            return True
+        return entry.index <= max(contact[1], self._executed, self._raft.log.applied)
+
     def on_restored(self, index: int) -> None:
         """Continue from the snapshot at ``index`` that the machine has loaded."""
         self._command_versions = None
