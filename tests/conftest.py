@@ -114,7 +114,7 @@ def latest_rules(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def no_planned_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Groups take no snapshot when they stop or go idle, so a restart or a restore replays their log."""
+    """Groups take no snapshot when they stop or go idle, so there is a log to replay. It has no extra digests."""
     monkeypatch.setattr("rayraft.ray.settings.IDLE_SNAPSHOT_DELAY_SECONDS", None)
     monkeypatch.setattr("rayraft.ray.admin.stop_snapshots.StopSnapshots.take", lambda *args, **kwargs: None)
 

@@ -49,7 +49,8 @@ class ReplicaConfig:
     follow_workload: bool = True
     # Which differences from the first execution stop a replay (`rayraft.replica.faults.replay_check`).
     replay_check: ReplayCheckLevel = "strict"
-    # A small object of a user's class gets a snapshot once it has had no command for this long. None disables this.
+    # A small object of a user's class gets a snapshot once it has had no command for this long, and a digest
+    # about every second while it has commands. None disables both.
     idle_snapshot_delay: float | None = None
 
     def __post_init__(self) -> None:

@@ -1,4 +1,8 @@
-"""Snapshots that spare a replay: before a planned stop, after a change of packages, and when a small object is idle."""
+"""Snapshots that spare a replay: before a planned stop, after a change of packages, and when a small object is idle.
+
+A command may have used something that cannot be observed, such as an environment variable. So the commands of a user's
+class are soon followed by a snapshot, which keeps their effect, or by a digest, with which a replay must agree.
+"""
 
 from collections.abc import Callable
 
@@ -13,7 +17,10 @@ from rayraft.replica.snapshots.compaction import Compaction
 
 TICK_SECONDS = 0.25  # idleness is sampled, so that it costs a command nothing
 MAX_IDLE_SNAPSHOT_BYTES = 32 << 20
-IDLE_SNAPSHOT_INTERVAL_SECONDS = 60.0  # each one needs a comparison, whose entries an archive has to upload
+MAX_IDLE_SNAPSHOT_TIME_SHARE = 0.03
+UPLOADED_SNAPSHOT_INTERVAL_SECONDS = 60.0  # between idle snapshots, if an archive has to upload each one
+BUSY_DIGEST_INTERVAL_SECONDS = 1.0
+MAX_BUSY_DIGEST_TIME_SHARE = 0.01
 LEADER_LAG_SECONDS = 1.0  # the leader goes last, so that the comparison for its snapshot verifies all of them
 RETRY_SECONDS = 30.0  # after a snapshot for changed packages has failed
 AWAITED_SECONDS = 5.0  # after a call of `advance`, for which its caller counts as waiting
@@ -38,7 +45,7 @@ class PlannedSnapshots:
 
     1. While ``holds_commands``, a leader proposes no request or timer, but still compares states.
     2. A hold expires, so the group outlives an operator that dies during a stop.
-    3. Only a command of a user's class makes an idle snapshot due, and at most one.
+    3. Only a command of a user's class makes an idle snapshot or a digest due, and at most one of each.
     4. A healthy node requests snapshots, whatever their size, until it has one at `ReplayCheck.snapshot_goal`.
     """
 
@@ -48,11 +55,12 @@ class PlannedSnapshots:
         self._raft = shared.raft
         self._store = shared.log_store
         self._compaction = compaction
+        self._archive = shared.machine.archive
         self._health = shared.health
         self._divergence_check = divergence_check
         self._replay_check = replay_check
         self.holds_commands, self._hold_until = False, 0.0
-        self.index_to_verify = 0  # of another node's snapshot
+        self.index_to_verify = 0  # of another node's snapshot, or of the last command
         self._requested_goal, self._awaited_until = 0, -FOREVER
         self._idle_delay = shared.config.idle_snapshot_delay
         self._seen_command_index = 0
@@ -71,6 +79,7 @@ class PlannedSnapshots:
         self._compaction.request_snapshot_if_left_alone()
         if self._idle_delay is not None:
             self._snapshot_if_idle(now, self._idle_delay)
+            self._compare_after_commands(now)
         if self._replay_check.snapshot_goal > self._reached_goal or self._verify_at < FOREVER:
             self._snapshot_for_replay_check(now)
 
@@ -158,13 +167,13 @@ class PlannedSnapshots:
         if now < self._retry_at:
             self.next_deadline = self.next_tick
 
-    # --- when idle ----------------------------------------------------------------------------------------------------
+    # --- after commands -----------------------------------------------------------------------------------------------
 
     def _snapshot_if_idle(self, now: float, delay: float) -> None:
         compaction, index = self._compaction, self._replay_check.last_command_index
         if index != self._seen_command_index:
             self._seen_command_index = index
-            self._idle_at = max(now + delay, self._last_idle_at + IDLE_SNAPSHOT_INTERVAL_SECONDS)
+            self._idle_at = max(now + delay, self._last_idle_at + self._idle_snapshot_interval())
         due = self._idle_at + LEADER_LAG_SECONDS if self._raft.is_leader else self._idle_at
         self.next_deadline = max(due, self.next_tick) if now < due else FOREVER
         if now < due or not self._raft.leader or compaction.is_saving_snapshot or compaction.is_snapshot_in_use:
@@ -175,3 +184,22 @@ class PlannedSnapshots:
             self._last_idle_at = self._idle_at
             compaction.request_snapshot()
         self._idle_at = FOREVER
+
+    def _idle_snapshot_interval(self) -> float:
+        """An archive chooses its snapshots itself, but needs every one from which a lone replica has continued."""
+        seconds = self._compaction.snapshot_seconds / MAX_IDLE_SNAPSHOT_TIME_SHARE
+        is_uploaded = self._archive.attachment is not None and self._compaction.reloaded_index > 0
+        return max(seconds, UPLOADED_SNAPSHOT_INTERVAL_SECONDS) if is_uploaded else seconds
+
+    def _compare_after_commands(self, now: float) -> None:
+        """On the leader, ask for a comparison if there has been a command since the last one."""
+        check = self._divergence_check
+        index = self._replay_check.last_command_index
+        if not self._raft.is_leader or index <= check.latest_digest_index:
+            return
+        due = check.time_for_next_comparison(BUSY_DIGEST_INTERVAL_SECONDS, MAX_BUSY_DIGEST_TIME_SHARE)
+        if now < due:
+            self.next_deadline = min(self.next_deadline, max(due, self.next_tick))
+            return
+        self.index_to_verify = max(self.index_to_verify, index)
+        check.has_work = True

@@ -8,7 +8,9 @@ import pytest
 import rayraft
 from rayraft.machine.wire.requests import Status
 from rayraft.raft.types import NodeId
+from rayraft.replica.faults.divergence_check import DivergenceCheck
 from rayraft.replica.memory.state_reader import InlineReader
+from rayraft.replica.snapshots.planned_snapshots import MAX_BUSY_DIGEST_TIME_SHARE
 from tests.replica.support import Caller, Group, ask, compare, corrupt, data_of, status_of, write
 from tests.replica.test_agreement import Agreeing, object_of, refusals
 
@@ -198,6 +200,72 @@ def test_leader_does_not_wait_for_a_digest_that_has_no_verdict(monkeypatch: pyte
     group.call("note")
     group.restart_all()
     assert group.state() == ["first", "first"]
+
+
+def take_notes(group: Agreeing, seconds: int) -> int:
+    """Take five notes a second, and return how many digests the leader has computed meanwhile."""
+    before = group.elect().counters.digests
+    for _ in range(5 * seconds):
+        group.call("note")
+        group.rest(0.2)
+    return group.elect().counters.digests - before
+
+
+def past_early_checks(**shape: Any) -> Agreeing:
+    group = Agreeing(Notes, idle_snapshot_delay=3.0, **shape)
+    take_notes(group, 2)
+    group.rest(5.0)
+    return group
+
+
+@SHAPES
+def test_replay_is_refused_a_second_after_a_command_and_keeps_the_data_a_little_later(shape: dict[str, Any]) -> None:
+    group = past_early_checks(**shape)
+    group.call("note")
+    group.rest(1.5)
+    OUTSIDE["value"] = "second"
+    assert "leaves another state" in restart_and_await_refusal(group)
+    OUTSIDE["value"] = "first"
+    group.restart_all()
+    group.call("note")
+    group.rest(5.0)
+    OUTSIDE["value"] = "second"
+    group.restart_all()
+    assert group.state() == ["first"] * 12
+
+
+def test_busy_object_logs_a_digest_about_every_second_and_a_replay_computes_only_the_last() -> None:
+    group = past_early_checks(voters=(1,))
+    assert take_notes(group, 8) == 8 + 1, "one more is due at entry 100"
+    group.rest(1.5)
+    started = []
+    with pytest.MonkeyPatch.context() as patch:
+        start = InlineReader.start
+        patch.setattr(InlineReader, "start", lambda *args: started.append(start(*args)))
+        group.restart_all()
+        group.state()
+    assert len(started) == 1
+
+
+def test_costly_digests_keep_to_their_share_of_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    group = past_early_checks(voters=(1,))
+    monkeypatch.setattr(DivergenceCheck, "digest_seconds", 4 * MAX_BUSY_DIGEST_TIME_SHARE)
+    assert take_notes(group, 10) == 2
+
+
+def test_last_verdict_is_checked_although_the_crash_interrupted_a_later_comparison(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    group = with_logged_digest(Notes, voters=(1,))
+    with monkeypatch.context() as slow:
+        slow.setattr(InlineReader, "poll", lambda self: None)
+        group[1].raft.propose_digest()
+        group.call("note")
+        OUTSIDE["value"] = "second"
+        group.restart_all()
+        group.rest(3.0)
+    group.until(lambda: refusals(group))
+    assert "leaves another state" in refusals(group)[0]
 
 
 def test_built_in_class_opens_after_its_memory_was_wrong() -> None:

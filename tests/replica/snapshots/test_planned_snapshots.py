@@ -1,5 +1,7 @@
 """A small object gets a snapshot when it goes idle. `tests.ray.admin.test_stop_snapshots` covers planned stops."""
 
+from types import SimpleNamespace
+
 import pytest
 
 import rayraft
@@ -8,6 +10,7 @@ from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.types import NodeId
 from rayraft.replica.faults.health import HaltReason
 from rayraft.replica.snapshots import planned_snapshots
+from rayraft.replica.snapshots.compaction import Compaction
 from tests.replica.support import Caller, Group, no_snapshots
 
 
@@ -55,9 +58,25 @@ def test_entries_that_only_advance_time_cause_no_snapshot() -> None:
     assert Idling().snapshots_after("add_tomorrow", 130) == [1, 1, 1]
 
 
-def test_busy_group_takes_none_and_a_sporadic_one_takes_one_per_minute() -> None:
+def test_busy_group_takes_none_and_a_sporadic_one_takes_one_after_each_command() -> None:
     group = Idling()
     assert [group.snapshots_after("add", 2) for _ in range(5)][-1] == [0, 0, 0]
+    assert [group.snapshots_after("add", 6)[0] for _ in range(3)] == [1, 2, 3]
+    assert group.snapshots_after(None, 20) == [3, 3, 3]
+
+
+def test_costly_idle_snapshots_keep_to_their_share_of_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Compaction, "snapshot_seconds", 30 * planned_snapshots.MAX_IDLE_SNAPSHOT_TIME_SHARE)
+    group = Idling()
+    assert [group.snapshots_after("add", 6) for _ in range(5)][-1] == [1, 1, 1]
+    assert group.snapshots_after(None, 6) == [2, 2, 2]
+
+
+def test_snapshots_that_an_archive_must_upload_are_a_minute_apart(monkeypatch: pytest.MonkeyPatch) -> None:
+    group = Idling()
+    for replica in group.replicas.values():
+        monkeypatch.setattr(replica.snapshots.planned, "_archive", SimpleNamespace(attachment=object()))
+        replica.snapshots.compaction.reloaded_index = 1
     assert [group.snapshots_after("add", 10) for _ in range(5)][-1] == [1, 1, 1]
     assert group.snapshots_after(None, 20) == [2, 2, 2]
 
