@@ -9,7 +9,7 @@ from functools import partial
 
 from rayraft.archive.chain import Chain
 from rayraft.archive.layout import check_shard_number
-from rayraft.archive.ownership import claim_for_restore, recorded_settings
+from rayraft.archive.ownership import claim_for_restore, has_departure, recorded_settings
 from rayraft.archive.records import RecordHeader
 from rayraft.archive.restoring import (
     RestorePoint,
@@ -36,6 +36,7 @@ from rayraft.ray.discovery.names import SHARD_DIRECTORY_PREFIX, is_shard, list_g
 from rayraft.ray.dispatch import call_node
 from rayraft.ray.machines.disk_survey import Disk, DiskKind, DiskSurvey
 from rayraft.ray.machines.survey_tasks import set_disk_aside_remotely
+from rayraft.ray.process.hash_seed import restored_key
 from rayraft.ray.spec import ArchiveSeed
 from rayraft.ray.startup.attempt import ArchiveClaimLost
 from rayraft.ray.startup.facts import StoppedGroup
@@ -169,7 +170,8 @@ def _set_aside(options: StartOptions, stale: list[Disk], disks: DiskSurvey) -> D
 def _with_archived_class(options: StartOptions, chain: Chain, point: RestorePoint) -> StartOptions:
     """Return options that start from the archived initial class. `start` then upgrades it as after a restart."""
     initial_class = chain.content(point.base.class_name)
-    seed_key = "" if is_shard(options.name) else options.ancestors[0]  # the one that the archived log ran with
+    key = "" if is_shard(options.name) else options.ancestors[0]  # the one that the archived log ran with
+    seed_key = restored_key(key, point.base.seed_number)
     return options.with_template(machine=initial_class, keep_class=point.machine_version > 0, seed_key=seed_key)
 
 
@@ -195,7 +197,8 @@ def _take_over_and_restore(
             f"another cluster wrote to {chain.url} while {options.name!r} was starting. Start it again"
         )
     point = point_of(chain.url, claim)
-    closing = closing_entry(point, Attachment(options.archive, cluster_id, claim.epoch))
+    attachment = Attachment(options.archive, cluster_id, claim.epoch)
+    closing = closing_entry(point, attachment, is_outdated=head.is_retired or has_departure(chain, claim))
     return _restore_nodes(options, ArchiveSeed(chain.url, point, closing), cluster)
 
 

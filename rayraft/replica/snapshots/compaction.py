@@ -13,6 +13,7 @@ from rayraft.replica.applying import EntryApplier
 from rayraft.replica.faults.divergence_check import DivergenceCheck
 from rayraft.replica.memory.heap import collect_all
 from rayraft.replica.memory.pausing import Unfinished
+from rayraft.replica.memory.stopwatch import Stopwatch
 from rayraft.replica.queries.standby_thread import on_node_thread
 from rayraft.replica.shared import Shared
 from rayraft.replica.snapshots.set_order import SetSearch
@@ -38,11 +39,12 @@ class Compaction:
        at or after its index has confirmed this node's state (`DivergenceCheck.verified_index`). An incorrect state
        therefore cannot spread, a restart begins from a correct one, and the log has everything since. The exception is
        when the next snapshot falls due before there is a verdict.
-    4. At most one snapshot is being saved or waiting to be recorded. Recording it deletes all others.
+    4. At most one snapshot is being saved or waiting to be recorded. Recording it deletes all others, except those
+       that are *in use*: being sent or uploaded. Each of them is deleted when its use has ended.
     5. Entries that are not archived yet are kept, unless they exceed the archive's backlog limit.
     6. For a state on disk, a leader keeps the entries that a follower needs while they are smaller than the snapshot.
     7. A snapshot that only shortens the replay never causes the exception in 3, and is not taken while an older one is
-       being sent or uploaded, because all snapshots are kept until then.
+       in use, because both would take disk space.
     8. A snapshot is recorded only if it has a leader's results (`StateHealth.matched_results`). One that a leader takes
        to impose its state (`rayraft.replica.agreement.leader`) needs no comparison.
     9. Replies wait for such a snapshot, so it is urgent (`StateReader`) and replaces a save that is not.
@@ -84,7 +86,8 @@ class Compaction:
         self._interval_bytes: dict[int, int] = {}
         self._recent_entry_sizes = deque[int](maxlen=self._config.snapshot_trailing)  # of applied entries, in log order
         self._snapshot_began_at = 0.0
-        self._last_snapshot_seconds = 0.0  # how long the last snapshot took to save
+        self._last_snapshot_seconds = 0.0  # from the start of the last snapshot until this node found it saved
+        self._stopwatch = Stopwatch(shared.clock)  # of the last save and its trial load
         self._snapshot_requested = False
         self._leadership_transfer_attempted = False  # for the snapshot that is due
         self._first_index_to_keep = 0  # the first log index to keep once the snapshot in progress is durable
@@ -96,6 +99,7 @@ class Compaction:
         self._may_differ_from_replay = False  # whether it has recorded a snapshot that it did not search for sets
         self.reloaded_index = 0  # of the last snapshot that it has continued from
         self.pinned_snapshot: SnapshotMeta | None = None  # being uploaded, so it and the log after it are kept
+        self.superseded_snapshots: list[SnapshotMeta] = []  # older than the recorded one, and kept while in use
         self.has_work = True  # whether `compact_if_due` may have work to do
         self.last_snapshot_error = ""  # why the last snapshot could not be saved or received
         self._observer.replays_sets = self._replays_sets
@@ -103,7 +107,7 @@ class Compaction:
     # --- notifications from the replica -------------------------------------------------------------------------------
 
     def on_applied(self, entries: Sequence[Entry], replay_seconds: float) -> None:
-        """Count newly applied entries toward the next snapshot. ``replay_seconds`` is 0 for a state in memory."""
+        """Count newly applied entries toward the next snapshot. Applying them took ``replay_seconds``."""
         interval = self._interval
         for entry in entries:
             size = len(entry.data) + ENTRY_OVERHEAD_BYTES
@@ -113,10 +117,9 @@ class Compaction:
         entry_count = entries[-1].index - interval.start_index
         if entry_count >= interval.max_entries or interval.log_bytes >= self._config.snapshot_bytes:
             self.has_work = True
-        if replay_seconds:
-            interval.replay_seconds += replay_seconds
-            if not self.has_work:
-                self.has_work = self._is_replay_too_long()
+        interval.replay_seconds += replay_seconds
+        if interval.replay_seconds >= interval.max_replay_seconds and not self.has_work:
+            self.has_work = self._is_replay_too_long()
 
     def on_state_replaced(self, index: int) -> None:
         """Record that the state was rebuilt from a snapshot at ``index`` and the entries after it."""
@@ -232,6 +235,12 @@ class Compaction:
     def _is_lone(self) -> bool:
         return self._machine.queries.has_user_class and self._raft.configuration.voters_with_state() == {self._raft.id}
 
+    @property
+    def has_lone_snapshot(self) -> bool:
+        """Whether this node was already lone at its recorded snapshot."""
+        voters = self._store.snapshot().configuration.voters_with_state()
+        return self._machine.queries.has_user_class and voters == {self._raft.id}
+
     def _replays_sets(self, index: int) -> bool:
         """Return whether invariant 10 covers all replays of an entry. A restore may start from an older snapshot."""
         voters = self._raft.log.configurations.in_effect_at(index).voters_with_state()
@@ -240,7 +249,11 @@ class Compaction:
     @property
     def is_snapshot_in_use(self) -> bool:
         """Whether a snapshot is being sent or uploaded."""
-        return self.pinned_snapshot is not None or bool(self._snapshot_sender.transfers_by_follower)
+        return bool(self._snapshots_in_use())
+
+    def _snapshots_in_use(self) -> list[SnapshotMeta]:
+        sent = [transfer.request.snapshot for transfer in self._snapshot_sender.transfers_by_follower.values()]
+        return sent if self.pinned_snapshot is None else [*sent, self.pinned_snapshot]
 
     def is_state_small(self, max_bytes: int) -> bool:
         """Return whether the last snapshot had at most ``max_bytes``, and the next one needs no long pause."""
@@ -252,10 +265,18 @@ class Compaction:
     def _snapshot_due(self) -> bool:
         return policy.is_snapshot_due(self._config, self._interval, self._raft.log.applied)
 
+    @property
+    def snapshot_seconds(self) -> float:
+        """The cost of the last snapshot. For a state in memory, that includes the digest that verifies it."""
+        if not self._instance.is_in_memory:
+            return self._last_snapshot_seconds
+        return self._stopwatch.seconds + self._divergence_check.digest_seconds
+
     def _is_replay_too_long(self) -> bool:
-        """Return whether a state on disk should be saved early, because that is cheaper than replaying the log."""
-        limit = self._config.max_replay_time
-        if limit is None or self._interval.replay_seconds < max(limit, self._last_snapshot_seconds):
+        """Return whether the state should be saved early, because that is cheaper than replaying the log."""
+        limit = policy.replay_limit(self._config, self.snapshot_seconds, is_in_memory=self._instance.is_in_memory)
+        self._interval.max_replay_seconds = limit
+        if self._interval.replay_seconds < limit:
             return False
         return self._pending_snapshot is None and not self.is_snapshot_in_use  # invariant 7
 
@@ -295,8 +316,13 @@ class Compaction:
         self.has_work = True
 
     def request_snapshot_if_left_alone(self) -> None:
-        """Make the state equal to its replay, once the group has shrunk to this node (invariant 10)."""
-        if self._may_differ_from_replay and not (self.has_work or self.last_snapshot_error) and self._is_lone:
+        """Make the state equal to its replay, once the group has shrunk to this node (invariant 10).
+
+        An archive needs a snapshot from then on too, because a restore replays all later entries with one hash seed.
+        """
+        is_needed_by_archive = self._archive.attachment is not None and not self.has_lone_snapshot
+        is_needed = self._may_differ_from_replay or is_needed_by_archive
+        if is_needed and not (self.has_work or self.last_snapshot_error) and self._is_lone:
             self.request_snapshot()
 
     def cancel_background_save(self) -> None:
@@ -366,12 +392,15 @@ class Compaction:
         pause = self._apply_pause.at(index)
         if not self._is_lone:
             self._set_search = None
-            self._snapshotter.begin(meta, self._machine.save, pause, trial_for(self._machine))
-            return
-        if self._must_reload:  # as of the last snapshot
+        elif self._set_search is None:
+            self._set_search = SetSearch(self._instance.roots, self._machine.save)
+        elif self._must_reload:  # as of the last snapshot
             self._apply_pause.pause_for_reader(Unfinished(self._is_about_to_reload), index)
-        self._set_search = self._set_search or SetSearch(self._instance.roots, self._machine.save)
-        self._snapshotter.begin(meta, self._set_search.search_and_save, pause, trial_for(self._machine))
+        save = self._machine.save if self._set_search is None else self._set_search.search_and_save
+        trial = trial_for(self._machine)
+        stopwatch = self._stopwatch
+        stopwatch.reset()
+        self._snapshotter.begin(meta, stopwatch.timed(save), pause, None if trial is None else stopwatch.timed(trial))
 
     def _is_about_to_reload(self) -> bool:
         is_waiting_for_digest = self._pending_snapshot is not None and self._divergence_check.digester.busy
@@ -418,11 +447,24 @@ class Compaction:
         if self._must_reload:
             self._load_with(self._machine.reload_object, snapshot)
             self.reloaded_index = snapshot.index
-        if not self.is_snapshot_in_use:  # otherwise a slow follower might never receive a complete snapshot
-            self._snapshots.discard_except(snapshot)
+        self._discard_unused_snapshots()
         self._counters.snapshots += 1
         self._admission.prune_idle_sessions()
         self.last_snapshot_error = ""
+
+    def _discard_unused_snapshots(self) -> None:
+        """Those in use are kept, or a slow follower might never receive a complete snapshot."""
+        recorded = self._store.snapshot()
+        self.superseded_snapshots = [each for each in self._snapshots_in_use() if each.index < recorded.index]
+        self._snapshots.discard_except(recorded, *self.superseded_snapshots)
+
+    def discard_superseded_snapshots(self) -> None:
+        """Delete the snapshots whose use has ended, unless the store may hold a new one that is not recorded yet."""
+        if self._snapshotter.busy or self._pending_snapshot is not None or self._health.halted is not None:
+            return
+        in_use = self._snapshots_in_use()
+        if any(each not in in_use for each in self.superseded_snapshots):
+            self._discard_unused_snapshots()
 
     def _compact(self, snapshot: SnapshotMeta, keep_from: int) -> None:
         """Record ``snapshot``, and delete the entries before ``keep_from`` that no archive or follower needs."""

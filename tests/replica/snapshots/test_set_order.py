@@ -5,9 +5,11 @@ from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 import rayraft
+from rayraft.machine.archive_state import ArchiveSettings, Attach, Attachment, encode_control
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.membership import ChangeKind, MembershipChange
@@ -125,6 +127,40 @@ def test_group_that_shrinks_to_one_node_continues_from_a_new_snapshot() -> None:
     check_replay(group)
 
 
+def test_node_that_is_left_alone_offers_its_archive_a_snapshot_with_its_seed() -> None:
+    group = Agreeing(Frontier)
+    leader = group.elect()
+    archiving = leader.writes.archiving
+    archiving.seed_number = 7
+    attachment = Attachment(ArchiveSettings("memory://", 60.0, 1 << 20, 1.0), cluster_id="", epoch=1)
+    leader.submit(encode_control(Attach(attachment), 1), bool)
+    group.call("note")
+    position = archiving.position()
+    assert position is not None
+    assert position.seed_number == 1
+
+    noted = leader.raft.log.applied
+    leader.raft.propose_membership_changes([MembershipChange(ChangeKind.REMOVE, f.raft.id) for f in group.followers()])
+    group.rest(2)
+    position = archiving.position()
+    assert position is not None
+    assert position.seed_number == 7
+    assert position.snapshot.index > noted
+    assert leader.counters.snapshots == 1
+
+
+def test_pop_takes_no_more_snapshots_once_the_group_has_shrunk_to_one_node() -> None:
+    group = Agreeing(Frontier)
+    group.call("fill")
+    group.call("pop")
+    assert group.warnings
+    leader = group.elect()
+    leader.raft.propose_membership_changes([MembershipChange(ChangeKind.REMOVE, f.raft.id) for f in group.followers()])
+    group.rest(1)
+    group.call("pop")
+    check_replay(group)
+
+
 def test_pop_is_stored_as_soon_as_the_group_has_grown() -> None:
     group = Agreeing(Frontier, voters=(1, 2))
     leader = group.elect()
@@ -139,6 +175,15 @@ def test_pop_is_stored_as_soon_as_the_group_has_grown() -> None:
     group.rest()
     group.call("pop")
     assert leader.recorded_snapshot.index >= leader.machine.observer.results.latest.entry
+
+
+def test_pause_for_a_set_is_not_blamed_on_memory() -> None:
+    group = Agreeing(Frontier, voters=(1,))
+    for _ in range(2):
+        group.call("fill")
+        take_snapshot(group)
+    assert group.elect().apply_pause.pause_count
+    assert not group.elect().apply_pause.has_paused_for_memory
 
 
 def test_timer_fires_once_after_a_reload() -> None:
@@ -176,6 +221,21 @@ class Slotted:
 @pytest.mark.parametrize("value", [set(), {"key": [(frozenset("ab"),)]}, Slotted({1}), defaultdict(set, key={1})])
 def test_set_is_found_wherever_it_is(value: Any) -> None:
     assert holds_set([[value]])
+
+
+@pytest.mark.parametrize(
+    "hold",
+    [
+        lambda item: (np.array([item, None], object),),
+        lambda item: np.array([(1, item)], [("number", "i8"), ("item", "O")]),
+        lambda item: np.array([item, None], object).view(np.recarray),
+        lambda item: pytest.importorskip("pandas").DataFrame({"tags": [item], "number": [1]}),
+    ],
+    ids=["array", "fields", "subclass", "frame"],
+)
+@pytest.mark.parametrize("item", [{"tag"}, {"tag": 1}], ids=["set", "dict"])
+def test_set_is_found_in_an_array_of_objects(hold: Any, item: Any) -> None:
+    assert holds_set([hold(item)]) is (type(item) is set)
 
 
 def test_search_leaves_out_code_and_ends_in_a_cycle() -> None:
