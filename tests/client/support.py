@@ -32,6 +32,7 @@ from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.sessions import DEFAULT_TTL_MS
 from rayraft.machine.sharding.shard import Elsewhere
 from rayraft.machine.wire.requests import (
+    LATEST_RULES,
     NEW_SESSION,
     RequestHeader,
     Status,
@@ -248,6 +249,7 @@ class FlakyGroup:
     def __init__(self, seed: int, forgets: float = 0.0, machine: type = Journal) -> None:
         """``forgets`` is the probability, at each request, that the group forgets every session."""
         self.log = Log(replicated(machine))
+        self.log.rules = LATEST_RULES
         self._forgets = forgets
         self.admission = Admission(self.log.machine.sessions)
         self.leader, self.term = 1, 1
@@ -376,6 +378,7 @@ class Store:
 
     def __init__(self) -> None:
         self.log = Log(ReplicatedMachine(ObjectMachine(KeyValue)))
+        self.log.rules = LATEST_RULES
         self.endpoints = Scripted(react=self.serve)
         self.entries = 0
 

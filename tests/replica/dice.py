@@ -1,7 +1,7 @@
 """A class whose commands make replicas diverge."""
 
-import random
-import time
+import resource
+import ssl
 from typing import Any
 
 from rayraft.machine.api.decorators import command, query
@@ -19,11 +19,12 @@ class Dice:
 
     @command
     def roll(self, sides: int) -> None:
-        self.seen.append(random.SystemRandom().randrange(sides))
+        self.seen.append(int.from_bytes(ssl.RAND_bytes(16)) % sides)  # native code has its own random source
 
     @command
     def stamp(self) -> None:
-        self.seen.append(time.perf_counter_ns())
+        usage = resource.getrusage(resource.RUSAGE_SELF)  # unlike the clocks of `time`, it ignores the entry
+        self.seen.append(usage.ru_utime + usage.ru_stime)
 
     @command
     def address(self) -> None:

@@ -146,6 +146,9 @@ def test_snapshot_that_is_not_installed_yet_releases_no_acknowledgment() -> None
 @pytest.mark.parametrize("size", [10, LARGE_WRITE_BYTES])
 def test_fast_disk_syncs_only_large_writes_in_the_background(size: int) -> None:
     group = SyncingGroup()
+    fragmenter = group.leader.writes.fragmenter
+    fragmenter.window.piece_bytes = fragmenter.window.max_bytes  # as on a fast network, so the request stays whole
+    fragmenter.measure()
     group.put(value=bytes(size))
     assert group.leader.raft.syncing == (size == LARGE_WRITE_BYTES)
 

@@ -4,7 +4,7 @@ Their states stay equal.
 """
 
 import random
-import secrets
+import ssl
 from fractions import Fraction
 from typing import Any, BinaryIO
 
@@ -12,7 +12,6 @@ import cloudpickle
 import pytest
 
 from rayraft.errors import ClassNotLoadable, UpgradeFailed
-from rayraft.machine import instance
 from rayraft.machine.api.decorators import command
 from rayraft.machine.calls import encode_call
 from rayraft.machine.checks.determinism import find_first_divergence
@@ -176,26 +175,15 @@ def test_planted_snapshot_without_the_upgraded_class_is_caught(monkeypatch: pyte
         check_a_lagging_follower_gets_the_snapshot(*a_group(snapshot_trailing=0))
 
 
-def test_node_that_cannot_load_the_new_class_stops_and_recovers_on_restart(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_that_cannot_load_the_new_class_stops_and_recovers_on_restart() -> None:
     group, leader, caller = a_group()
     group.until(group.all_equal)
     poor = group.followers()[0]
-    load_class = instance.load_class
 
     def load(packed: bytes) -> Any:
-        if turning and turning[-1] is poor:
-            raise ClassNotLoadable("no such module")
-        return load_class(packed)
+        raise ClassNotLoadable("no such module")
 
-    turning: list[Replica] = []
-    turn = Replica.turn
-
-    def noted(self: Replica, now: float) -> None:
-        turning.append(self)
-        turn(self, now)
-
-    monkeypatch.setattr(instance, "load_class", load)
-    monkeypatch.setattr(Replica, "turn", noted)
+    machine_of(poor).instance.load_class = load
     caller.submit(leader, UPGRADE_COMMAND, 0, pack_class(Wallet))
     with pytest.raises(ClassNotLoadable):
         group.until(lambda: machine_of(poor).version)
@@ -208,10 +196,14 @@ def test_node_that_cannot_load_the_new_class_stops_and_recovers_on_restart(monke
 class Dicey(Wallet):
     """Its migration has a different result on every node."""
 
+    def __init__(self) -> None:
+        super().__init__()
+        self.serial = b""  # in no result, so only a comparison of the states shows it
+
     @classmethod
     def __rayraft_migrate__(cls, old: Purse) -> Dicey:
         new = cls()
-        new.total = secrets.randbits(128)
+        new.serial = ssl.RAND_bytes(16)  # native code has its own random source
         return new
 
 

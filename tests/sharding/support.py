@@ -17,7 +17,6 @@ from rayraft.machine.pickling.arguments import SealedArguments
 from rayraft.machine.sharding.commands import ASSIGN_SHARD
 from rayraft.machine.sharding.routing_table import Table
 from rayraft.machine.sharding.shard import Shard
-from rayraft.machine.wire.requests import LATEST_RULES
 from rayraft.ray.sharding.cluster import check_routes
 from rayraft.sharding.handle import ShardedHandle, ShardedObject
 from rayraft.sharding.operations import ShardCommand, StartShards
@@ -94,7 +93,6 @@ class Spread:
 
     def add(self, number: int, of: int, *, empty: bool = False) -> None:
         group = FlakyGroup(self._rng.getrandbits(32), machine=self._machine)
-        group.log.rules = LATEST_RULES
         self.groups.append(group)
         self._operators.append(Client(group, CONFIG))
         self.order(ShardCommand(number, ASSIGN_SHARD, (number, of, empty)))

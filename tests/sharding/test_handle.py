@@ -17,7 +17,6 @@ from rayraft.machine.api.decorators import marked_methods, method_route
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.sharding.routes import HASH_SLOT_COUNT, Route, initial_shard_for_key, slot_for_key
 from rayraft.machine.sharding.shard import Elsewhere
-from rayraft.machine.wire.requests import LATEST_RULES
 from rayraft.ray.sharding.cluster import check_routes
 from rayraft.sharding.handle import ShardedHandle, ShardedMethod, ShardedObject
 from rayraft.sharding.router import Routing
@@ -29,10 +28,7 @@ KEYS = [f"key-{number}" for number in range(40)]
 
 @pytest.fixture
 def stores() -> list[Store]:
-    made = [Store() for _ in range(SHARDS)]
-    for store in made:
-        store.log.rules = LATEST_RULES
-    return made
+    return [Store() for _ in range(SHARDS)]
 
 
 @pytest.fixture

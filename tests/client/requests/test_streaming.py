@@ -18,7 +18,6 @@ from rayraft.machine.calls import decode_call
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.keyvalue_disk import DiskKeyValue
 from rayraft.machine.streamed_queries import MAX_RESULT_SIZE
-from rayraft.machine.wire.requests import LATEST_RULES
 from tests.client.support import WAIT_TIMEOUT, Call, FlakyGroup, Scripted, Store, access_to
 from tests.support import until
 
@@ -30,7 +29,6 @@ class SteppedStore:
 
     def __init__(self) -> None:
         self.store = Store()
-        self.store.log.rules = LATEST_RULES
         self.endpoints = Scripted()
         self.kv = Handle(access_to(Client(self.endpoints, ClientConfig(attempt_timeout=WAIT_TIMEOUT))), self.store)
 
@@ -145,7 +143,6 @@ class Subclass(KeyValue):
 def test_order_survives_retries_and_new_leaders(cls: type, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streaming.QueryStreaming, "is_on", lambda *_: True)
     group = FlakyGroup(seed, machine=cls)
-    group.log.rules = LATEST_RULES
     client = Client(group, ClientConfig(backoff=0.001, max_backoff=0.002, packet_calls=7))
     with Handle(access_to(client), Store()) as kv:
         values = [f"{number}{LARGE if number % 9 == 4 else ''}" for number in range(40)]

@@ -5,6 +5,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 import rayraft
 from rayraft.machine.checks.packages import InstalledPackages
@@ -14,6 +15,7 @@ from rayraft.machine.hashing.tags import FOREIGN_ROWS
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.types import NodeId
+from rayraft.replica.log_time import LogTime
 from tests.machine.disk.support import on_engine
 from tests.machine.enums import VALUE, Color, hash_as_1_1_0
 from tests.machine.support import run
@@ -49,6 +51,11 @@ class OldMachine(ReplicatedMachine):
         self.digests = OldDigests(machine, self.sessions, self.inputs)
 
 
+def write_oldest_rules(log_time: LogTime) -> None:
+    new_batch = log_time.new_batch
+    vars(log_time)["new_batch"] = lambda *args: replace(new_batch(*args), rules=0, hashes_linearly=False)
+
+
 class UpgradedGroup(Group):
     """Has compared a state with enums on old nodes."""
 
@@ -63,9 +70,15 @@ class UpgradedGroup(Group):
         machine.record_outcomes(lambda: OLD)
         return machine
 
-    def upgrade(self, *nodes: NodeId) -> None:
-        for node in nodes:
-            self.upgraded.add(node)
+    def start(self, node: NodeId, **more: Any) -> None:
+        super().start(node, **more)
+        if node not in self.upgraded:
+            write_oldest_rules(self[node].timing.log_time)
+
+    def upgrade(self) -> None:
+        """Restart all nodes at once, because a peer that is so old is not served."""
+        self.upgraded.update(NODES)
+        for node in NODES:
             self.start(node)
 
     def check_agreement(self) -> None:
@@ -81,15 +94,17 @@ class UpgradedGroup(Group):
 @classes
 def test_logged_digests_halt_no_node(cls: type) -> None:
     group = UpgradedGroup(cls)
-    group.upgrade(*NODES)
+    group.upgrade()
     group.check_agreement()
 
 
 @classes
-def test_rolling_upgrade_halts_no_node_and_keeps_detecting_divergence(cls: type) -> None:
+def test_upgraded_group_halts_no_node_under_new_rules_and_keeps_detecting_divergence(cls: type) -> None:
     group = UpgradedGroup(cls)
-    for node in NODES:
-        group.upgrade(node)
+    group.upgrade()
+    Caller(group, group.elect()).run(group.elect(), "put", "other", VALUE)
+    for node in NODES:  # the first one replays the old log, and the others load a snapshot
+        group.start(node)
         group.check_agreement()
         for replica in group.replicas.values():
             replica.snapshots.compaction.request_snapshot()

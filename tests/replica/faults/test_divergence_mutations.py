@@ -7,7 +7,7 @@ import pytest
 
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.types import Entry, SnapshotMeta
-from rayraft.replica.faults.divergence import Verdict
+from rayraft.replica.faults.divergence import Verdict, make_verdict
 from rayraft.replica.faults.divergence_check import DigestComparison, DivergenceCheck
 from rayraft.replica.faults.halting import HaltedNodeRecovery
 from rayraft.replica.faults.health import HaltReason
@@ -140,7 +140,8 @@ def an_old_judgement_outlives_the_state(patch: pytest.MonkeyPatch) -> None:
     def forget(self: DivergenceCheck, index: int) -> None:
         self.verified_index = max(self.verified_index, index)
         self._comparison = DigestComparison(index, self._raft.now, digests={self._raft.id: b"y"})
-        self._comparison.early_verdict = (index, Verdict(index, (1, 2, 3), {1: b"x", 2: b"x", 3: b"x"}))
+        reports = dict.fromkeys((1, 2, 3), (self._digests.comparison_tag, b"x"))
+        self._comparison.early_verdict = (index, make_verdict(index, (1, 2, 3), reports))
 
     patch.setattr(DivergenceCheck, "reset", forget)
     poll = DivergenceCheck._poll_digester

@@ -237,7 +237,7 @@ def test_search_for_the_cause_of_a_state_divergence_is_skipped_when_memory_is_lo
     caller = write(group, 1)
     wrong = group.followers()[0]
     wrong.checks.divergence_check._on_divergence = evidence.append
-    wrong.machine.machine._object.count += 100
+    wrong.machine.machine._object.stray = 100  # in no result, so only a comparison of the states shows it
     for _ in range(6):
         caller.run(group.elect(), "add")
     group.until(lambda: wrong.checks.divergence_check.divergence)
