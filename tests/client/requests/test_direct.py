@@ -1,5 +1,7 @@
 """A lone blocking call skips the queues, with the same requests and the same guarantees."""
 
+from contextvars import Context
+
 import pytest
 
 from rayraft.client.client import Client
@@ -13,6 +15,10 @@ from tests.client.support import SESSION, WAIT_TIMEOUT, FlakyGroup, Scripted, St
 
 
 def test_lone_calls_send_the_usual_requests_without_the_general_path(monkeypatch: pytest.MonkeyPatch) -> None:
+    Context().run(check_lone_calls, monkeypatch)  # a caller without the pending commands of other tests
+
+
+def check_lone_calls(monkeypatch: pytest.MonkeyPatch) -> None:
     with scenario(Scripted(react=serve)) as s:
         assert (s.note("a").result(), s.look("b").result()) == ("a", "b")
         monkeypatch.setattr(s.client, "send", None)

@@ -40,6 +40,11 @@ def a_learner_counts(patch: Patch) -> None:
     patch.setattr(LeaderRole, "maybe_commit", core.count_learners)
 
 
+def a_new_witness_serves_reads(patch: Patch) -> None:
+    """A witness answers from its empty state until it learns its role."""
+    patch.setattr(Raft, "stores_data", property(lambda self: not self.is_witness))
+
+
 def a_removed_leader_counts_itself(patch: Patch) -> None:
     """A leader that is being removed still counts its own copy of an entry towards the quorum."""
     patch.setattr(LeaderRole, "maybe_commit", core.count_the_removed_leader)

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from rayraft.machine.wire.requests import Consistency
 from rayraft.raft.types import AppendEntries
 from tests.lab.simulation import archive_mutations, mutations, test_archive
 from tests.lab.simulation import feature_mutations as features
@@ -22,6 +23,7 @@ from tests.ray.process import test_background_sync as background_sync
 from tests.replica import test_fragmenting as fragmenting
 from tests.replica import test_log_sync as log_sync
 from tests.replica import test_log_time as logtime
+from tests.replica import test_replica as replica
 
 NamedTest = Callable[[], Any]
 
@@ -52,6 +54,9 @@ NAMED_TESTS: dict[Plant, NamedTest] = {
     ),
     archive_mutations.reattaching_resets_the_lag: (
         test_archive.test_attaching_the_same_archive_during_an_outage_keeps_its_lag
+    ),
+    features.a_new_witness_serves_reads: partial(
+        replica.test_a_new_witness_serves_no_read_before_it_learns_its_role, Consistency.FOLLOWER
     ),
     features.a_late_answer_serves_a_newer_read: (
         follower_reads.test_duplicate_read_index_response_confirms_no_newer_read

@@ -4,11 +4,9 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from rayraft.lab.simulation import Simulation, simulate
-from rayraft.lab.simulation.archiving.scenario import ArchivedDeployment
 from rayraft.lab.simulation.campaign import Setting
 from rayraft.lab.simulation.features import INGREDIENTS
 from rayraft.lab.simulation.world import World
-from rayraft.raft.raft import Raft
 from rayraft.replica.archiving import Archiving
 from rayraft.replica.faults.disk_guard import DiskGuard
 from tests.lab.simulation import wrong_disks
@@ -25,7 +23,6 @@ _LEFT_OUT = (
     "streamed-queries",
 )
 PINNED_INGREDIENTS = tuple(name for name in INGREDIENTS if name not in _LEFT_OUT)
-INLINE_SYNCS = tuple(name for name in PINNED_INGREDIENTS if name != "background-sync")
 
 
 class PinnedSeed(NamedTuple):
@@ -33,14 +30,6 @@ class PinnedSeed(NamedTuple):
     run: Callable[[int], None]
     plant: Plant
     failure: str  # a regular expression for the error of the run with the plant
-
-
-def mixed_run(seed: int) -> None:
-    Simulation(Setting(only=INLINE_SYNCS).plan(seed)).run()
-
-
-def default_run(seed: int) -> None:
-    Simulation(Setting(only=PINNED_INGREDIENTS).plan(seed)).run()
 
 
 def run_with_lost_disks(seed: int) -> None:
@@ -57,16 +46,6 @@ def run_with_a_refused_clone(seed: int) -> None:
     counts = wrong_disks.simulate(seed)
     assert not counts["splits"]
     assert counts["refusals"]
-
-
-def a_new_witness_serves_reads(patch: Patch) -> None:
-    """A witness answers from its empty state until it learns its role."""
-    patch.setattr(Raft, "stores_data", property(lambda self: not self.is_witness))
-
-
-def the_loss_window_is_checked_during_a_gap(patch: Patch) -> None:
-    """The simulator raises a false alarm while the snapshot that replaces an overflowed backlog is in flight."""
-    edit_method(patch, ArchivedDeployment, "_check_loss_window", "leader.store.first_index()", "0")
 
 
 def an_unreachable_removed_node_is_awaited(patch: Patch) -> None:
@@ -95,8 +74,6 @@ def new_settings_hide_an_outage(patch: Patch) -> None:
 
 
 PINNED_SEEDS = [
-    PinnedSeed(1770, mixed_run, a_new_witness_serves_reads, "violates linearizable reads"),
-    PinnedSeed(3571, default_run, the_loss_window_is_checked_during_a_gap, "violates slow store"),
     PinnedSeed(14481, run_with_lost_disks, an_unreachable_removed_node_is_awaited, "violates liveness"),
     PinnedSeed(1284, run_with_a_refused_disk, a_delayed_report_ends_probation, "^stale disk"),
     PinnedSeed(1695, run_with_a_refused_disk, a_delayed_report_ends_probation, "^stale disk"),

@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 from rayraft.lab.simulation import Feature, Simulation
+from rayraft.lab.simulation.archiving.invariants import SLOW_STORE
 from rayraft.lab.simulation.archiving.scenario import ArchivedDeployment
 from rayraft.lab.simulation.checks.invariants import Invariants, InvariantViolated
 from rayraft.lab.simulation.clients import add_client
@@ -16,6 +17,7 @@ from rayraft.machine.calls import encode_call
 from rayraft.machine.wire.requests import NEW_SESSION, Consistency, encode_queries, encode_request, pack_calls
 from rayraft.raft.types import Configuration
 from rayraft.replica import Replica
+from rayraft.replica.log_time import LogTime
 from tests.lab.simulation.archive_scenarios import calm_deployment
 from tests.lab.simulation.support import edit_method, plans_with
 
@@ -45,7 +47,7 @@ def test_removed_node_may_crash_while_rejecting_requests() -> None:
 
 
 def test_member_may_be_lost_before_it_has_reported_its_rules() -> None:
-    """Commands with idempotency keys do not wait for its report, because the initial state records the rules."""
+    """Commands with idempotency keys do not wait for its report, because every member supports their rules."""
     plan = next(iter(plans_with(0, Feature.KEYS, nodes=3, seconds=5.0)))
     simulation = Simulation(replace(plan, faults=(), admin_operations=(), witnesses=0))
     lost = simulation.world.nodes[3]
@@ -113,6 +115,23 @@ def test_archive_may_lag_while_it_repairs_a_loss() -> None:
 
 
 @pytest.mark.long
+def test_archive_may_lag_while_a_snapshot_replaces_its_backlog() -> None:
+    """The log has lost entries that the archive lacks, and the gap is recorded only once the snapshot has arrived."""
+    deployment, group = calm_deployment(1, max_backlog_bytes=1_024)
+    deployment.store.down_until = float("inf")
+    add_client(group).archived_share = 0.0
+
+    def has_gap() -> bool:
+        leader = group.serving_leader
+        return leader is not None and leader.store.first_index() > len(deployment.rules.archived.entries) + 1
+
+    deployment._wait(has_gap, SLOW_STORE, "the backlog has not overflowed")
+    deployment.store.heal()
+    deployment.store.part_delay = 10.0
+    deployment._check_loss_window(group, SLOW_STORE)
+
+
+@pytest.mark.long
 def test_store_may_be_mounted_after_all_other_faults_have_healed() -> None:
     deployment, _ = calm_deployment(0)
     deployment.rules.damage.unmount(25.0)
@@ -143,10 +162,10 @@ PLANTS = {
         "raft.term",
     ),
     test_member_may_be_lost_before_it_has_reported_its_rules: (
-        Node,
-        "start",
-        "sessions.rules = LATEST_RULES",
-        "sessions",
+        LogTime,
+        "shared_rules",
+        "member_rules = logged_rules",
+        "return 0",
     ),
     test_stale_read_may_be_answered_late_if_it_is_linearizable: (Invariants, "on_read_reply", "min(committed, ", "("),
     test_archive_may_lag_while_it_repairs_a_loss: (
@@ -154,6 +173,12 @@ PLANTS = {
         "check_durability",
         "self._wait_for_repair()",
         "pass",
+    ),
+    test_archive_may_lag_while_a_snapshot_replaces_its_backlog: (
+        ArchivedDeployment,
+        "_check_loss_window",
+        "leader.store.first_index()",
+        "0",
     ),
     test_store_may_be_mounted_after_all_other_faults_have_healed: (
         ArchivedDeployment,
