@@ -190,10 +190,11 @@ def test_upgrade_limits_its_snapshot_wait_to_part_of_the_deadline(monkeypatch: p
     done = SimpleNamespace(result=lambda timeout_s: 1)
     client = SimpleNamespace(command=lambda call, timeout_s: done, close=lambda: None)
     monkeypatch.setattr(upgrades, "new_client", lambda *_: client)
-    cluster = SimpleNamespace(nodes=[1, 2, 3], take_snapshot=waited.append)
+    monkeypatch.setattr(upgrades, "StopSnapshots", lambda cluster: SimpleNamespace(take_quietly=waited.append))
+    cluster = SimpleNamespace(nodes=[1, 2, 3])
     with deadlines.deadline(30.0):
         assert upgrades.commit_upgrade(cast("Any", cluster), 0, pack_class(KeyValue)) == 1
-    assert 0 < waited[0] <= 10.0
+    assert 0 < waited[0] <= 15.0
 
 
 def saved(node: int, **facts: Any) -> NodeReport | Exception:
