@@ -2,9 +2,7 @@
 
 import ast
 import dis
-import inspect
 import sys
-import textwrap
 import types
 from collections.abc import Iterator
 from contextlib import suppress
@@ -13,17 +11,20 @@ from types import CodeType, FunctionType
 from typing import Any
 
 from rayraft.machine.pickling import cloudpickle_private
+from rayraft.machine.pickling.source_text import parse_definition
+from rayraft.machine.pickling.stored_source import source_of
 from rayraft.machine.user_class import MARK_ATTRIBUTE
 
 CONSTRUCTORS = frozenset({"__new__", "__init__", "__post_init__", "__attrs_post_init__", "model_post_init"})
 
 
-def function_syntax_tree(function: Any) -> ast.Module:
-    """Return a function's parsed source, or an empty module if it is unavailable or only part of a line."""
-    try:
-        return ast.parse(textwrap.dedent(inspect.getsource(getattr(function, "__code__", None))))  # type: ignore[arg-type]
-    except OSError, TypeError, SyntaxError:
-        return ast.Module([], [])
+def function_syntax_tree(function: FunctionType) -> ast.Module:
+    """Return a function's parsed source, or an empty module if that is unknown.
+
+    `inspect.getsource` would read the file, which on a node may hold another version than the stored module.
+    """
+    source = source_of(function)
+    return ast.Module([parse_definition(source)] if source.text else [], [])
 
 
 def underlying_functions(member: Any) -> Iterator[FunctionType]:

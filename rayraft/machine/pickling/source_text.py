@@ -61,7 +61,7 @@ def find_nested_source(code: CodeType, outer: SourceText) -> SourceText:
     if not outer.text:
         return unknown
     lines = [""] * (outer.line - 1) + outer.text.split("\n")
-    definitions = [*_definitions(_parse_definition(outer), outer.scope)]
+    definitions = [*_definitions(parse_definition(outer), outer.scope)]
     return _find_in(code, outer.file, lines, definitions, outer.imports) or unknown
 
 
@@ -71,7 +71,7 @@ def compile_source(source: SourceText) -> CodeType | None:
     if not source.text:
         return None
     try:
-        module, depth = _enclose(_parse_definition(source), source)
+        module, depth = _enclose(parse_definition(source), source)
         code: CodeType = _compile(module, source.file, source.future_flags)
     except _INVALID_TEXT:
         return None
@@ -99,7 +99,7 @@ def _parse(text: str) -> Any:
     return _compile(text, "<source>", ast.PyCF_ONLY_AST)
 
 
-def _parse_definition(source: SourceText) -> Any:
+def parse_definition(source: SourceText) -> Any:
     statement: Any
     if source.name == "<lambda>":
         [statement] = _parse(f"(\n{source.text}\n)").body

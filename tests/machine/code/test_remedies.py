@@ -1,6 +1,7 @@
 """A refused upgrade names what is in the way, and works once its code is pasted."""
 
 import re
+from pathlib import Path
 from typing import Any
 
 import cloudpickle
@@ -9,6 +10,7 @@ import pytest
 from rayraft.errors import UpgradeFailed
 from rayraft.machine.code.classes import LoadedClass
 from rayraft.machine.code.migration import new_attributes
+from rayraft.machine.code.modules import Overlay, Source
 from rayraft.machine.code.remedies import generate_migration_hook, with_arguments
 from rayraft.testing import Sandbox
 from tests.machine.code.test_compatibility import STORE, Deployment, group, started  # noqa: F401
@@ -45,6 +47,14 @@ def test_removed_enum_member_is_named_with_its_place_and_a_remedy(
     deployment.upgrade()
     deployment.restart()
     assert deployment.has(f"State.{successor}")
+
+
+def test_migration_has_the_value_of_the_stored_module_and_not_of_the_file_on_the_node(tmp_path: Path) -> None:
+    text = "class Quota:\n    def __init__(self):\n        self.limit = 2000\n"
+    file = tmp_path / "quota_module.py"
+    file.write_text(text.replace("2000", "1000"))
+    cls = Overlay({"quota_module": Source(text, str(file), package=False)}).find_attribute("quota_module", "Quota")
+    assert "new.limit = 2000" in generate_migration_hook(cls, ["limit"])
 
 
 def test_removed_member_is_found_in_a_script_and_in_combined_flags(deployment: Deployment) -> None:
