@@ -138,4 +138,5 @@ def _check_missing_classes(target: UpgradeTarget, cls: type, packed: bytes) -> N
 
 def upgrade_error(node: NodeId, packed: bytes, error: Exception) -> UpgradeFailed:
     reason = getattr(error, "cause", None) or error  # without Ray's traceback
+    reason = str(reason).replace(", so nothing was changed", "", 1)  # a logged upgrade has the same messages
     return UpgradeFailed(f"node {node} cannot upgrade to {unpack_class(packed).name}, so nothing was changed: {reason}")

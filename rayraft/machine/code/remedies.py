@@ -13,11 +13,14 @@ from pathlib import PurePath
 from typing import Any
 
 from rayraft.errors import UpgradeFailed
-from rayraft.machine.code.edits import MIGRATE_HOOK
+from rayraft.machine.api.apply_context import APPLY_CONTEXT
+from rayraft.machine.code.edits import MIGRATE_HOOK, computed_fields, positional_fields
 from rayraft.machine.code.functions import function_syntax_tree
 from rayraft.machine.code.layout import PYDANTIC_PRIVATE, is_private_field, slots_of
+from rayraft.machine.code.readings import Misreading
 from rayraft.machine.pickling.arguments import PLAIN_TYPES
 from rayraft.machine.pickling.state import store_base
+from rayraft.machine.wire.requests import MISREADING_RULES
 from rayraft.util.annotations import signature_of
 
 _SLOT_STATES = {  # the state of an object with slots as a dict, by the name of its generated ``__setstate__``
@@ -25,13 +28,64 @@ _SLOT_STATES = {  # the state of an object with slots as a dict, by the name of 
     "slots_setstate": "{**state[1]} if isinstance(state, tuple) else {**state}",
     "_dataclass_setstate": "dict(zip(self.__dataclass_fields__, state))",
 }
+_EITHER_STATE = "{**(state[0] or {}), **state[1]} if isinstance(state, tuple) else {**state}"
+_QUOTED_CHOICE = re.compile(r'"<(\w+(?: or \w+)*)>"')  # from `Edit.choices`
 _ARGUMENT_COMMENT = "  # the constructor's argument"
 _ARGUMENT_LINE = re.compile(rf"^( +)(\w+) = .*{_ARGUMENT_COMMENT}$", re.MULTILINE)
 
 
+def new_names(renames: Mapping[str, str]) -> str:
+    return ", ".join(dict.fromkeys(new.strip("<>") for new in renames.values()))
+
+
 def describe_renames(renames: Mapping[str, str]) -> str:
+    if not all(map(str.isidentifier, renames.values())):
+        return (
+            "The code below is incomplete. Replace each <...> with the new name, and delete any line that gives that "
+            "another value. For a field that was not renamed, delete the line that copies the old value."
+        )
     pairs = ", and ".join(f"{old} is now {new}" for old, new in renames.items())
     return f"The code below assumes that {pairs}. If that is not so, delete the line that copies the old value."
+
+
+def describe_missing(cls: type, missing: Collection[str]) -> str:
+    """Return the start of a sentence about code to paste. A default is wrong for a field that depends on others."""
+    written = _initial_expressions(cls, "self")
+    computed = {*computed_fields(cls), *(name for name, code in written.items() if "self" in _names_in(code))}
+    if not computed.isdisjoint(missing) and not APPLY_CONTEXT.predates(MISREADING_RULES):
+        return f"without the new field {', '.join(missing)}, which the constructor computes. Add"
+    return f"without the new field {', '.join(missing)}. Give it a default in the class body, or add"
+
+
+def describe_misreading(old: type, new: type, found: Misreading, renames: Mapping[str, str]) -> str:
+    """Return the end of a sentence about a stored object, and a remedy.
+
+    No remedy changes the form of the pickles, because callers of the old version and a rollback would misread them.
+    """
+    effects = [f"lose {', '.join(found.lost)}"] if found.lost else []
+    effects += [f"read {before} as {after}" for before, after in found.replaced.items()]
+    problem = f"the new class would {' and '.join(effects) or f'fail to load it ({found.error})'}"
+    if positional_fields(old) and positional_fields(new) and issubclass(old, tuple) == issubclass(new, tuple):
+        remedy = "Keep all fields in their order, and add new ones last, with a default"
+        if found.replaced and not found.lost:
+            aliases = [
+                f"    {before} = property(lambda self: self.{after})\n" for before, after in found.replaced.items()
+            ]
+            remedy += f". Only if you have renamed them, add this at the end of that class:\n\n{''.join(aliases)}"
+        return f"whose fields are stored by position, so {problem}. {remedy}"
+    is_by_name = type(found.state) in (dict, tuple) and not any(hasattr(cls, PYDANTIC_PRIVATE) for cls in (old, new))
+    if is_by_name and slots_of(new) and _setstate_name(new) in _SLOT_STATES:
+        choice = f"{describe_renames(renames)} " if renames else ""
+        code = generate_setstate(new, [], renames, type(found.state))
+        return f"and {problem}. {choice}Add this at the end of that class, and keep it:\n\n{code}\n"
+    return (
+        f"and {problem}. Keep {old.__name__} as it was, give the edited class another name, and replace the stored "
+        f"objects in {MIGRATE_HOOK}(cls, old)"
+    )
+
+
+def _setstate_name(cls: type) -> str:
+    return getattr(getattr(cls, "__setstate__", None), "__name__", "")
 
 
 def generate_migration_hook(cls: type, others: Collection[str], renames: Mapping[str, str] = {}) -> str:
@@ -112,33 +166,54 @@ def _parameters_of(cls: type) -> dict[str, inspect.Parameter]:
     return {each.name: each for each in named if each.name not in ("cls", "old", "new")}
 
 
-def generate_setstate(cls: type, missing: Collection[str], renames: Mapping[str, str]) -> str:
-    """Return the source of a ``__setstate__`` that makes the ``renames``, and sets ``missing`` as ``__init__`` does."""
+def generate_setstate(cls: type, missing: Collection[str], renames: Mapping[str, str], form: type | None = None) -> str:
+    """Return the source of a ``__setstate__`` that makes the ``renames``, and sets ``missing`` as ``__init__`` does.
+
+    ``form`` is the type of the state that a class with slots must go on writing.
+    """
+    is_current = not APPLY_CONTEXT.predates(MISREADING_RULES)  # sessions store the messages of older entries
     head, current = ["def __setstate__(self, state):"], getattr(cls, "__setstate__", None)
     attributes, body, restore = "self.__dict__", ["self.__dict__.update(state)"], list[str]()
-    generated = getattr(current, "__name__", "")
+    generated = _setstate_name(cls)
+    if is_current and generated == "slots_setstate":  # attrs generates no ``__getstate__`` beside a ``__setstate__``
+        form = form or dict
     if slots_of(cls) and generated in _SLOT_STATES:
-        attributes, body = "state", [f"state = {_SLOT_STATES[generated]}"]
+        attributes, body = "state", [f"state = {_EITHER_STATE if form else _SLOT_STATES[generated]}"]
         restore = ["for name, value in state.items():", "    object.__setattr__(self, name, value)"]
+        if is_current and not cls.__dictoffset__:  # a removed field has no slot
+            restore[1:] = ["    if hasattr(type(self), name):", f"    {restore[1]}"]
+        if form:
+            saved = _SLOT_STATES[""] if form is dict else "state"
+            head = ["def __getstate__(self):", "    state = object.__getstate__(self)", f"    return {saved}", *head]
     elif "__setstate__" in vars(cls):  # older values may still need it
-        earlier = f"_setstate_before_{next(iter([*renames.values(), *missing]))}"
+        label = next(iter([*renames.values(), *missing]))
+        earlier = f"_setstate_before_{label.strip('<>').replace(' ', '_')}"
         head, body = [f"{earlier} = __setstate__", *head], [f"self.{earlier}(state)"]
+        if is_current and renames and slots_of(cls) and not hasattr(cls, PYDANTIC_PRIVATE):  # it has no old slot
+            attributes, body = "state", [f"state = {_EITHER_STATE}"]
+            restore = [f"self.{earlier}((None, state))"]
     elif current is not None:
         body = ["super().__setstate__(state)"]
     for old, new in renames.items():
         stored = f'{attributes}["{old}"]'
         body += [f'if "{old}" in {attributes}:', f'    {attributes}["{new}"] = {stored}', f"    del {stored}"]
+        if is_current and hasattr(cls, "model_fields_set"):
+            given = "self.model_fields_set"
+            body += [f'if "{old}" in {given}:', f'    {given}.add("{new}")', f'    {given}.remove("{old}")']
     body += restore
     written = _initial_expressions(cls, "self")
     for name in missing:
         if name not in renames.values() or name in written:
-            body.append(f'if not hasattr(self, "{name}"):')
+            has_placeholder = is_current and name in computed_fields(cls) and name not in slots_of(cls)
+            body.append(f'if "{name}" not in vars(self):' if has_placeholder else f'if not hasattr(self, "{name}"):')
             body.append(f"    {_assignment_line(cls, name, written.get(name), 'self')}")
     return _method_source(head, body)
 
 
 def _method_source(head: Iterable[str], body: Iterable[str]) -> str:
-    return textwrap.indent("\n".join([*head, *(f"    {line}" for line in body)]), "    ")
+    """An open choice is a syntax error, so that it cannot be pasted unnoticed."""
+    source = textwrap.indent("\n".join([*head, *(f"    {line}" for line in body)]), "    ")
+    return _QUOTED_CHOICE.sub(lambda choice: f'<"{choice[1].replace(" or ", '" or "')}">', source)
 
 
 def _attribute_copy_lines(cls: type, others: Collection[str]) -> Iterator[str]:

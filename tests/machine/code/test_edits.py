@@ -119,10 +119,14 @@ def test_removed_attributes_block_no_later_edit(notebook: Notebook) -> None:
     assert (notebook.run("self.limit"), notebook.stored("size")) == (10, [2, 2, 2])
 
 
-def test_one_paste_renames_attributes_twice_beside_an_addition(notebook: Notebook) -> None:
+def test_completed_paste_renames_attributes_twice_beside_an_addition(notebook: Notebook) -> None:
     notebook.start("self.count = 7; self.label = 'a'")
     attributes = "self.total = 0; self.title = ''; self.limits = {1: 2}"
     migration = notebook.remedy(attributes)
+    with pytest.raises(SyntaxError):
+        notebook.edit(attributes, methods=migration)
+    choice = "<total or title or limits>"
+    migration = migration.replace(choice, "total", 1).replace(choice, "title")
     notebook.edit(attributes, methods=migration)
     attributes = attributes.replace("total", "amount")
     notebook.edit(attributes, methods=notebook.remedy(attributes, methods=migration))
