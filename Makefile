@@ -95,10 +95,10 @@ test: $(STAMP)-test
 test-long: install-applications
 	$(LONG_TESTS)
 
-# Each of the two processes runs the tests with their own Ray before it starts a shared one, so at most two Rays run.
+# One process runs the tests with their own Ray before it starts a shared one, so at most two Rays run.
 test-cluster: install-applications
 	@$(PYTEST) -m 'cluster and not release' $(addprefix --deselect=,$(SMOKE_TESTS)) \
-		-n 2 --dist loadfile --no-loadscope-reorder
+		-n 2 --dist loadgroup --no-loadscope-reorder
 
 # The spare lane has a low priority, and gets the time in which the tests on Ray wait.
 test-slow: install-applications

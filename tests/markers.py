@@ -1,4 +1,4 @@
-"""A pytest plugin that marks the tests on the shared Ray as `cluster`, and runs them last."""
+"""A pytest plugin that marks the tests on the shared Ray as `cluster`, and schedules all tests on Ray."""
 
 import pytest
 
@@ -8,8 +8,12 @@ def uses_shared_ray(item: pytest.Item) -> bool:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
+    """Under `--dist loadgroup`, one process gets all tests with their own Ray, because two would starve each other."""
     if uses_shared_ray(item):
         item.add_marker("cluster")
+    if item.config.getoption("loadgroup", default=False):
+        group = item.path.relative_to(item.config.rootpath).as_posix() if uses_shared_ray(item) else "own-ray"
+        item.add_marker(pytest.mark.xdist_group(group))
 
 
 @pytest.hookimpl(trylast=True)
