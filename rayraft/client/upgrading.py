@@ -82,7 +82,7 @@ def try_upgrade(target: UpgradeTarget, packed: bytes, cls: type | None, *, with_
 
 
 def log_report(name: str, cls: type, report: UpgradeReport) -> None:
-    if str(report) and not is_trusted(cls):
+    if report != UpgradeReport() and not is_trusted(cls):
         log.warning("%r was upgraded to the new %s:\n%s", name, cls.__name__, report)
 
 

@@ -10,12 +10,15 @@ from dataclasses import dataclass, field, replace
 from rayraft.errors import UpgradeFailed
 from rayraft.machine.api.decorators import marked_methods, marks_a_command
 from rayraft.machine.code.classes import shipped_sources
+from rayraft.machine.code.compatibility import CompatibilityCheck
 from rayraft.machine.code.declarations import SCRIPT_INPUTS
 from rayraft.machine.code.fingerprint import edited_parts, fingerprint_class
 from rayraft.machine.code.initial_values import ignored_initial_values
 from rayraft.machine.code.migration import initial_argument_sources
 from rayraft.machine.code.modules import Sources, is_trusted
+from rayraft.machine.code.outlines import outline_of
 from rayraft.machine.code.remedies import generate_migration_hook, with_arguments
+from rayraft.machine.code.successors import was_unpickled
 from rayraft.machine.instance import Instance
 from rayraft.util.text import printable_lines
 
@@ -34,15 +37,17 @@ class UpgradeReport:
     ignored_values: dict[str, str] = field(default_factory=dict)
     migration: str = ""  # the source of a migration that would apply ``ignored_values``
     diff: str = ""  # a unified diff from the stored source to the new one
+    new_fields: tuple[str, ...] = ()  # the fields that stored objects get, each as ``Class.field``
 
     def __str__(self) -> str:
-        return printable_lines("\n".join(self._lines()))
+        return printable_lines("\n".join(self._lines())) or "No differences were found"
 
     def _lines(self) -> Iterator[str]:
         lists = {
             "Added methods": self.added,
             "Edited": self.edited,
             "No longer callable": self.removed,
+            "New fields of stored objects": self.new_fields,
             "New attributes, unless a migration sets them": _assignments(self.new_attributes),
             "Edited initial values that do not affect the stored ones": _assignments(self.ignored_values),
         }
@@ -55,7 +60,7 @@ class UpgradeReport:
 
 
 def _assignments(values: dict[str, str]) -> tuple[str, ...]:
-    return tuple(f"{name} = {value}" for name, value in values.items())
+    return tuple(f"{name} = {re.sub(r'\s*\n\s*', ' ', value)}" for name, value in values.items())
 
 
 def compare_methods(old_methods: Collection[str], cls: type, *, was_marked: bool) -> UpgradeReport:
@@ -81,8 +86,21 @@ def describe_upgrade(instance: Instance, packed: bytes, founding: bytes) -> Upgr
     report = compare_methods(instance.marks, new.cls, was_marked=marks_a_command(old.cls))
     if is_trusted(new.cls):
         return report
-    edited = [part for part in _edited_parts(old.cls, new.cls) if part not in (*report.added, *report.removed)]
-    report = replace(report, edited=tuple(edited))
+    successors = CompatibilityCheck(old, new, instance.services.argument_classes.classes()).successors()
+    sources = [_own_sources(each.cls) for each in (old, new)]
+    successors = [
+        (before, after)
+        for before, after in successors
+        if was_unpickled(before) or sources[0].get(before.__module__) != sources[1].get(after.__module__)
+    ]
+    edited = [part for part in edited_code(old.cls, new.cls, successors) if part not in report.added + report.removed]
+    new_fields = [
+        f"{after.__name__}.{name}"
+        for before, after in successors
+        for name in outline_of(after).initial
+        if name not in outline_of(before).initial
+    ]
+    report = replace(report, edited=tuple(edited), new_fields=tuple(dict.fromkeys(new_fields)))
     with suppress(Exception):  # the group's arguments may not fit a constructor, which is no obstacle to an upgrade
         if values := ignored_initial_values(instance.obj, old, new, founding):
             hook = generate_migration_hook(new.cls, [*values])
@@ -91,12 +109,15 @@ def describe_upgrade(instance: Instance, packed: bytes, founding: bytes) -> Upgr
     return report
 
 
-def _edited_parts(old: type, new: type) -> list[str]:
+def edited_code(old: type, new: type, successors: Collection[tuple[type, type]]) -> list[str]:
+    """Name what differs between two classes, and between the two versions of each class of their stored objects."""
     modules = _own_sources(old) | _own_sources(new)
-    before, after = (fingerprint_class(cls, modules, _own_sources(cls)).parts for cls in (old, new))
+    before = fingerprint_class(old, modules, _own_sources(old), [cls for cls, _ in successors]).parts
+    after = fingerprint_class(new, modules, _own_sources(new), [cls for _, cls in successors]).parts
     if old.__name__ not in after:  # the class was renamed
         before = {_renamed(part, old, new): hashes for part, hashes in before.items()}
-    return sorted({part.removeprefix(f"{new.__name__}.") for part in edited_parts(before, after)})
+    parts = [part.removeprefix(f"{new.__name__}.") for part in edited_parts(before, after)]
+    return sorted({re.sub(r"\.__\w+__$", "", part) for part in parts})  # a new field changes many generated methods
 
 
 def _renamed(part: str, old: type, new: type) -> str:

@@ -13,13 +13,16 @@ from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.checks.determinism import Evidence, find_first_divergence, snapshot_of
 from rayraft.machine.code.class_state import ClassState
 from rayraft.machine.code.classes import LoadedClass, pack_class, unpack_class
-from rayraft.machine.code.former_names import ModuleAndName
+from rayraft.machine.code.compatibility import CompatibilityCheck
+from rayraft.machine.code.former_names import ModuleAndName, class_key
 from rayraft.machine.code.global_state import GlobalState
 from rayraft.machine.code.initial_arguments import PlainArguments, changed_parameters, plain_arguments
+from rayraft.machine.code.successors import was_unpickled
 from rayraft.machine.instance import describe_constructor_error
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.pickling.unpickling import loads
 from rayraft.machine.replicated import ReplicatedMachine
+from rayraft.machine.upgrade_report import edited_code
 from rayraft.machine.wire.requests import LATEST_RULES
 from rayraft.raft.types import Entry
 from rayraft.ray.constructor_arguments import changed_arguments_error, pickle_initial_class
@@ -82,6 +85,16 @@ class Blueprint:
         """Undo changes that commands made to class attributes, as a process restart would."""
         for class_state in self._class_states.values():
             class_state.restore_attributes({})
+
+    def difference_from(self, cls: type) -> str:
+        """Describe the current class if ``cls`` is another one or an edited one, and not just imported again."""
+        if cls is self.cls:
+            return ""
+        if class_key(cls) != class_key(self.cls):
+            return f"another class in this sandbox, {self.cls.__qualname__}"
+        successors = CompatibilityCheck(self._current_class, own_class(cls), []).successors()
+        edits = edited_code(self.cls, cls, [pair for pair in successors if was_unpickled(pair[0])])
+        return f"other code for {cls.__name__} in this sandbox (edited: {', '.join(edits)})" if edits else ""
 
     def check_arguments(self, name: str, cls: type, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         """Raise BadConfiguration if the object was created from other arguments."""

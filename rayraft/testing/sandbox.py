@@ -97,14 +97,11 @@ class Sandbox:
         if (group := self._groups.get(name)) is None:
             blueprint = Blueprint(cls, args, kwargs)
             group = self._groups[name] = LocalGroup(name, blueprint, self._clock, verify=verify)
-        elif group.blueprint.cls is not cls and not deployment.get("upgrade"):
-            raise GroupExists(
-                f"{name!r} already runs another class in this sandbox, {group.blueprint.cls.__qualname__}: use a "
-                "different name, or pass upgrade=True"
-            )
+        elif not deployment.get("upgrade") and (difference := group.blueprint.difference_from(cls)):
+            raise GroupExists(f"{name!r} already runs {difference}: use a different name, or pass upgrade=True")
         elif (args or kwargs) and not deployment.get("allow_changed_args"):
             group.blueprint.check_arguments(name, cls, args, kwargs)
-        if group.blueprint.cls is not cls:
+        if group.blueprint.cls is not cls and deployment.get("upgrade"):
             with refusing_with_arguments(cls, args, kwargs):
                 group.upgrade(cls, timeout)
         return cast("Instance", group.connect(timeout, getattr(deployment.get("settings"), "client", None)))

@@ -106,6 +106,24 @@ def test_a_dry_run_reports_everything_and_changes_nothing(sandbox: Sandbox, rele
     assert shop.cluster.upgrade(new) == 1
 
 
+def test_the_classes_of_stored_objects_are_compared_although_no_method_names_them(
+    sandbox: Sandbox, release: Any
+) -> None:
+    state = SHOP.replace("Item(name)", "name")
+    shop = sandbox.start(release(state, MODELS), args=["EUR"])
+    shop.add(sys.modules["shop.models"].Item("tea"))
+    assert str(shop.cluster.upgrade(unedited := release(state, MODELS), dry_run=True)) == "No differences were found"
+    assert sandbox.start(unedited).first().name == "tea"
+    report = shop.cluster.upgrade(edited := release(state, NEW_MODELS), dry_run=True)
+    assert (report.edited, report.new_fields) == (("shop.models.Item",), ("Item.tags",))
+    with pytest.raises(rayraft.GroupExists, match=r"edited: shop\.models\.Item"):
+        sandbox.start(edited)
+
+
+def test_a_value_stays_on_one_line() -> None:
+    assert str(UpgradeReport(new_attributes={"grid": "[[1],\n [2]]"})).endswith("grid = [[1], [2]]")
+
+
 def test_the_printed_migration_applies_the_edited_value(sandbox: Sandbox, release: Any) -> None:
     shop = started(sandbox, release)
     migration = shop.cluster.upgrade(release(NEW_SHOP, MODELS), dry_run=True).migration

@@ -70,9 +70,17 @@ def differing_parameters(stored: PlainArguments, given: PlainArguments, defaults
     """Name the parameters that either caller has passed, and whose plain values differ."""
     before = defaults.values | stored.values
     passed = {*stored.passed, *given.passed}
-    return [
-        name for name, value in given.values.items() if name in passed and _differs(before.get(name, _NOT_PLAIN), value)
-    ]
+    return _differing_fields({name: part for name, part in before.items() if name in passed}, given.values)
+
+
+def _differing_fields(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[str]:
+    """Name the parts that differ. For an object, name its fields, as in ``settings.rate``."""
+    paths = []
+    for name, new in after.items():
+        if _differs(old := before.get(name, _NOT_PLAIN), new):
+            inner = _differing_fields(vars(old), vars(new)) if type(old) is type(new) is SimpleNamespace else []
+            paths += [f"{name}.{field}" for field in inner if " " not in field] or [name]  # such as "its code"
+    return paths
 
 
 def concealed(arguments: PlainArguments) -> PlainArguments:

@@ -18,7 +18,7 @@ from rayraft.machine.code.former_names import ModuleAndName, class_key, classes_
 from rayraft.machine.code.layout import declared_attributes
 from rayraft.machine.code.modules import MAIN_MODULE, is_user_module
 from rayraft.machine.hashing.digest import digest_of
-from rayraft.machine.pickling.unpickling import ShippedClasses
+from rayraft.machine.pickling.unpickling import ShippedClasses, unpickled_globals
 from rayraft.machine.user_class import without_ray_remote
 from rayraft.util.annotations import annotations_of
 
@@ -64,6 +64,16 @@ def shipped_classes(names: ShippedClasses) -> list[type]:
     return _with_nested([*names.values(), *(cls for cls in defined if overlay and cls.__module__ in overlay.sources)])
 
 
+def was_unpickled(cls: type) -> bool:
+    """Return whether a state or a call has brought a module's class into this process, so that it may have objects."""
+    return class_key(cls) in unpickled_globals and not cls.__module__.startswith("rayraft.")
+
+
+def classes_in_modules(modules: Iterable[str]) -> list[type]:
+    """Return the classes that these modules define, as this process has imported them."""
+    return _classes_of(sys.modules[name] for name in modules if name in sys.modules and name != MAIN_MODULE)
+
+
 def list_stored_classes(loaded: LoadedClass, others: list[type]) -> StoredClasses:
     """List a node's classes without traversing its state. Some of them may have no objects."""
     if loaded.cls.__module__.startswith("rayraft."):  # these keep users' values pickled
@@ -91,7 +101,7 @@ def _argument_version(cls: type) -> tuple[str, bytes]:
 def find_successors(cls: type, stored: StoredClasses) -> dict[ModuleAndName, type]:
     """Return this process's class for each stored name that the code of ``cls`` does not resolve by itself."""
     by_value, modules = code_of(cls)
-    in_modules = _classes_of(sys.modules[name] for name in modules if name in sys.modules and name != MAIN_MODULE)
+    in_modules = classes_in_modules(modules)
     resolved = former_names([*by_value, *in_modules]) | {class_key(each): each for each in (*in_modules, *by_value)}
     script = [*vars(sys.modules[MAIN_MODULE]).values()]
     imported = _classes_of(each for each in script if isinstance(each, ModuleType) and is_user_module(each.__name__))

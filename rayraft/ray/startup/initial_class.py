@@ -27,6 +27,7 @@ from rayraft.machine.code.classes import (
 )
 from rayraft.machine.code.fingerprint import Code, PartHashes, code_digest, fingerprint_class
 from rayraft.machine.code.modules import MAIN_MODULE, legacy_keyvalue_sources
+from rayraft.machine.code.successors import shipped_classes, was_unpickled
 from rayraft.machine.disk.rows import CURRENT
 from rayraft.machine.instance import describe_constructor_error
 from rayraft.machine.objects import ObjectMachine
@@ -68,7 +69,8 @@ class NodeMachine(ObjectMachine):
         A notebook has no source to compare, so a class attribute or a cache that calls have filled would look edited.
         """
         cls, script_code = self.cls, self._script_code
-        code = fingerprint_class(cls, modules, shipped_sources(cls))
+        held = filter(was_unpickled, shipped_classes(self.instance.loaded_class.names))
+        code = fingerprint_class(cls, modules, shipped_sources(cls), held)
         if self.instance.loaded_class.names.has_code_from_program:
             # No comparison across versions shows every edit. An upgrade stores the code that later commands run.
             code.parts["its version of Python"] = "", ""

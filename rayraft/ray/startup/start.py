@@ -77,8 +77,8 @@ def start[Instance](
         data_dir: Where the nodes store their data, each in a directory ``node-i`` on its own machine. The path is the
             same on every machine, except that ``{machine}`` is replaced by the machine's name.
         args: Positional arguments for ``__init__``, which runs when the group is bootstrapped. An `ObjectRef` is
-            replaced by its value. An existing group refuses other numbers, strings and containers of them than it
-            was created with. It ignores all other values, such as arrays and handles.
+            replaced by its value. An existing group refuses arguments whose content differs from those that it was
+            created with, whatever their type. It does not compare locks, handles, iterators and random generators.
         kwargs: Keyword arguments for ``__init__``.
         placement: The machines to use, as a list, ``["m1", "m2"]``, or as required labels, ``{"disk": "ssd"}``.
         allow_colocated: Whether nodes may share a machine if there are too few. This is always allowed in a local Ray

@@ -10,7 +10,7 @@ import pytest
 
 from rayraft.errors import BadCall, Unreadable
 from rayraft.machine.api.context import APPLY_CONTEXT
-from rayraft.machine.calls import BROADCAST_CALL, decode_results, encode_call, encode_keyed, unwrap_result
+from rayraft.machine.calls import BROADCAST_CALL, PickledParts, decode_results, encode_call, encode_keyed, unwrap_result
 from rayraft.machine.code.outlines import read_outlines
 from rayraft.machine.sharding.shard import THIS_SHARD_ONLY
 from rayraft.machine.wire.requests import CALLER_VERSION_RULES, pack_calls
@@ -360,3 +360,41 @@ def test_result_that_an_older_caller_cannot_load_says_that_the_versions_differ(r
     with pytest.raises(Unreadable, match=r"different versions of a class.*Run the caller with the group's") as failure:
         releases.ask(result)
     assert "Install" not in str(failure.value)
+
+
+@pytest.mark.parametrize("item", [DATACLASS, MODEL, ATTRS], ids=["dataclass", "model", "attrs"])
+def test_result_with_a_renamed_field_says_that_the_versions_differ(releases: Releases, item: str) -> None:
+    releases.deploy(item + "    count: int = 1\n")
+    releases.load(item + SIZE)
+    call = encode_call("ask", ("{'rows': [Item(name='tea', count=5)]}",), {})
+    with releases.group.on_node():
+        small = decode_results(releases.group.machine.query(pack_calls([call])))[0]
+    for result in (small, PickledParts([small.data[:-3], small.data[-3:]])):
+        with pytest.raises(Unreadable, match=r"different versions of Item.*has the field count and lacks size"):
+            unwrap_result(result)
+
+
+@pytest.mark.parametrize("item", [DATACLASS, FROZEN, MODEL, ATTRS], ids=["dataclass", "frozen", "model", "attrs"])
+@pytest.mark.parametrize(("stored", "known"), [(SIZE, ""), ("", SIZE)], ids=["gained", "removed"])
+def test_result_may_gain_or_lose_a_field(releases: Releases, item: str, stored: str, known: str) -> None:
+    releases.deploy(item + stored)
+    releases.load(item + known)
+    [result] = releases.ask(f"[{TEA}]")
+    assert (result.name, known and result.size) == ("tea", known and 1)
+
+
+def test_result_with_reordered_fields_says_that_the_versions_differ(releases: Releases) -> None:
+    releases.deploy(TUPLE + "    kind: str\n")
+    releases.load(TUPLE.replace("name", "kind") + "    name: str\n")
+    with pytest.raises(Unreadable, match="in another position"):
+        releases.ask("Item('tea', 'drink')")
+
+
+def test_only_a_missing_class_gets_the_advice_to_declare_its_former_name(releases: Releases) -> None:
+    releases.deploy(SLOTS + SIZE + "class Receipt: ...\n")
+    releases.load(SLOTS)
+    with pytest.raises(Unreadable, match=r'renamed_from\("shop_models.Receipt"\)'):
+        releases.ask("Receipt()")
+    with pytest.raises(Unreadable, match="different versions") as failure:
+        releases.ask(TEA)
+    assert "renamed_from" not in str(failure.value)

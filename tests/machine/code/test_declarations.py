@@ -2,13 +2,15 @@
 
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from rayraft.machine.code.classes import attach_sources, read_attached_sources
 from rayraft.machine.code.fingerprint import edited_parts, fingerprint_class
 from rayraft.machine.code.modules import unpack_sources
-from tests.machine.code.test_compatibility import IMPORTS, Deployment, group  # noqa: F401
+from rayraft.ray.admin import upgrades
+from tests.machine.code.test_compatibility import DATACLASS, IMPORTS, STORE, VERSION, Deployment, group, started  # noqa: F401
 from tests.machine.support import run
 
 PROGRAM = """
@@ -165,6 +167,24 @@ def test_edited_decorators_and_options_are_named(program: Program) -> None:
     assert program.edits(PROGRAM) == []
     assert [program.edits(PROGRAM.replace(old, new)) for old, new, _ in EDITS] == [parts.split() for *_, parts in EDITS]
     assert program.edits(PROGRAM.replace("SIZE = 8", "SIZE = 9")) == ["cheap", "price"]
+
+
+def test_start_notices_an_edited_class_that_only_callers_have_named(
+    request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    deployment: Deployment = request.getfixturevalue("group")
+    text = DATACLASS + VERSION.format(1) + "class Unused:\n    size = 1\n" + STORE
+
+    def differences(edited: str) -> list[str]:
+        deployment.run_script("from shop_models import *", shop_models=edited)
+        cls = deployment.script["Store"]
+        return upgrades.code_differences(Mock(), 1, cls, attach_sources(b"", cls, (), {}), strict=True)
+
+    started(deployment, "key", "from shop_models import *", shop_models=text)
+    with deployment.on_node():
+        monkeypatch.setattr(upgrades, "fetch_code", Mock(return_value=deployment.machine.code([])))
+    assert differences(text.replace("size = 1", "size = 2")) == []
+    assert differences(text.replace("return 1", "return 2")) == ["Item.version"]
 
 
 def test_options_are_compared_only_if_both_sides_have_them(program: Program) -> None:

@@ -59,7 +59,7 @@ def graph(size: int) -> Settings:
 
 def changed(old: Any, new: Any) -> list[str]:
     stored = pickle.loads(pickle.dumps(plain_arguments(Shop, (old,), {})))
-    return changed_parameters(stored, Shop, (new,), {})
+    return [*{path.partition(".")[0] for path in changed_parameters(stored, Shop, (new,), {})}]
 
 
 def cycle() -> list[Any]:
@@ -146,6 +146,12 @@ def test_numbers_and_records_of_libraries_are_compared() -> None:
     ):
         assert changed(make(1), make(1)) == []
         assert changed(make(1), make(2)) == ["stock"]
+
+
+def test_differing_fields_are_named() -> None:
+    stored = plain_arguments(Shop, (Settings(rate=1, name="a", inner=Settings(key=print, size=1)),), {})
+    given = Settings(rate=2, name="a", inner=Settings(key=repr, size=1))
+    assert changed_parameters(stored, Shop, (given,), {}) == ["stock.rate", "stock.inner.key"]
 
 
 def test_defaults_count_for_parameters_that_only_one_call_passes() -> None:
