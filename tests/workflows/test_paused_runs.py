@@ -111,7 +111,7 @@ def test_paused_run_reports_the_reason_in_its_error_and_status(
     monkeypatch.setattr(flow, "PAUSE_CHECK_SECONDS", 0.01)
     suspended(Flow(coord, "order", order, kv).start())
     pause(coord)
-    with pytest.raises(rayraft.FlowStopped, match=r"paused, because it was restored .* retry\(\)"):
+    with pytest.raises(rayraft.FlowStopped, match=r"paused, because it was copied from a backup.* retry\(\)"):
         Flow(coord, "order", order, kv).result()
     row = RunRow.from_summary("order", recent_runs(coord, "", 10)["order"])
     assert (row.state, row.who) == ("paused", Flow(coord, "order").status()["paused"])

@@ -229,7 +229,10 @@ def test_set_is_found_wherever_it_is(value: Any) -> None:
         lambda item: (np.array([item, None], object),),
         lambda item: np.array([(1, item)], [("number", "i8"), ("item", "O")]),
         lambda item: np.array([item, None], object).view(np.recarray),
-        lambda item: pytest.importorskip("pandas").DataFrame({"tags": [item], "number": [1]}),
+        pytest.param(
+            lambda item: pytest.importorskip("pandas").DataFrame({"tags": [item], "number": [1]}),
+            marks=pytest.mark.long,
+        ),
     ],
     ids=["array", "fields", "subclass", "frame"],
 )
