@@ -1,4 +1,4 @@
-"""The tests' Ray workers skip Ray's setup script only if it would do no more than set variables."""
+"""The tests' Ray workers skip Ray's setup script only if it would only set variables, and are forked."""
 
 import json
 import os
@@ -41,3 +41,24 @@ def test_worker_gets_its_variables_and_arguments_without_the_setup_script(tmp_pa
 )
 def test_anything_else_is_left_to_ray(other: dict[str, Any], tmp_path: Path) -> None:
     assert start_worker(tmp_path, **other) == "setup"
+
+
+def is_forked() -> bool:
+    """Ask a new worker, because Python only prints an error in `sitecustomize`, and Ray then starts it as usual."""
+    import ray
+
+    @ray.remote(num_cpus=0, runtime_env={"env_vars": {"PYTHONHASHSEED": "7"}})
+    class Probe:
+        def program(self) -> str:
+            return sys.orig_argv[1]
+
+    return Path(ray.get(Probe.remote().program.remote())).name == "worker_forks.py"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux forks the workers")
+def test_shared_ray_forks_its_workers_until_a_test_needs_real_ones(
+    ray_cluster: None, request: pytest.FixtureRequest
+) -> None:
+    assert is_forked()
+    request.getfixturevalue("real_workers")
+    assert not is_forked()

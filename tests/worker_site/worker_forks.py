@@ -15,6 +15,7 @@ import sys
 import zlib
 
 SEED_COUNT = 3
+POLL_SECONDS = 1.0  # how often a server looks whether its raylet has ended
 MAX_REQUEST_BYTES = 1 << 20
 STANDARD_STREAMS = [0, 1, 2]
 PER_WORKER_VARIABLES = ("RAY_JOB_ID", "PYTHONHASHSEED")  # no import reads them
@@ -57,7 +58,7 @@ def _start_server(path: str, environment: dict[str, str]) -> None:
         listener.listen(socket.SOMAXCONN)
         listener.set_inheritable(True)
         command = [sys.executable, __file__, sys.argv[0], str(listener.fileno())]
-        os.posix_spawn(sys.executable, command, environment, setsid=True)  # Ray kills a worker's process group
+        os.posix_spawn(sys.executable, command, environment, setpgroup=0)  # Ray kills a worker's process group
 
 
 def _serve(worker_script: str, listener: socket.socket) -> None:
@@ -66,20 +67,21 @@ def _serve(worker_script: str, listener: socket.socket) -> None:
     import select
     import signal
 
-    raylet = os.pidfd_open(int(os.environ["RAY_RAYLET_PID"]))
     sys.path[0] = os.path.dirname(worker_script)
     runpy.run_path(worker_script, run_name="only_imports")
     if "PYTHONHASHSEED" in os.environ:  # only nodes have one
         import rayraft.ray.process.service  # noqa: F401
     gc.freeze()
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # leaves no zombies
-    while raylet not in select.select([listener, raylet], [], [])[0]:
+    while os.path.exists(f"/proc/{os.environ['RAY_RAYLET_PID']}"):
+        has_request, _, _ = select.select([listener], [], [], POLL_SECONDS)
+        if not has_request:
+            continue
         connection = listener.accept()[0].detach()
         with socket.socket(fileno=os.dup(connection)) as reader:
             request, streams, _, _ = socket.recv_fds(reader, MAX_REQUEST_BYTES, len(STANDARD_STREAMS))
         if request and os.fork() == 0:  # there is no request if Ray has already killed the stand-in
             listener.close()
-            os.close(raylet)
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
             _take_place_of_stand_in(connection, request, streams)
             runpy.run_path(worker_script, run_name="__main__")
