@@ -161,8 +161,8 @@ class WorkflowLoad:
         assert rayraft.Lock(self.handle, "held").acquire(timeout=TIMEOUT) is not None
 
 
-def restart(*names):
-    """Restart each group as the manual says, and exchange actor handles with the client of the release."""
+def restart(name):
+    """Restart a group as the manual says, and exchange actor handles with the client of the release."""
     from rayraft.machine.code.classes import pack_class
     from rayraft.ray.admin.deadlines import deadline
     from rayraft.ray.admin.upgrades import code_differences
@@ -181,17 +181,16 @@ def restart(*names):
             return not any(code_differences(group, node, cls, pack_class(cls), strict=True) for group, node in nodes)
 
     built_in = {StoreLoad.name: rayraft.KeyValue, WorkflowLoad.name: rayraft.Coordinator}
-    for name in names:
-        old = reports(name)
-        subprocess.run([sys.executable, "-m", "rayraft.cli", "restart", name], check=True)
-        new = reports(name)
-        assert {report.protocol for report in new} == {PROTOCOL_VERSION}
-        assert {report.pid for report in new}.isdisjoint(report.pid for report in old)
-        if name in built_in:  # it is upgraded if its source has changed since the release
-            until(lambda name=name: runs_installed_code(name, built_in[name]), "the upgrade")
-        else:
-            assert {report.version for report in new} == {0}
-    if StoreLoad.name in names:
+    old = reports(name)
+    subprocess.run([sys.executable, "-m", "rayraft.cli", "restart", name], check=True)
+    new = reports(name)
+    assert {report.protocol for report in new} == {PROTOCOL_VERSION}
+    assert {report.pid for report in new}.isdisjoint(report.pid for report in old)
+    if name in built_in:  # it is upgraded if its source has changed since the release
+        until(lambda: runs_installed_code(name, built_in[name]), "the upgrade")
+    else:
+        assert {report.version for report in new} == {0}
+    if name == StoreLoad.name:
         store = rayraft.connect(StoreLoad.name)
         check_actor_handle(greeter := store.get("greeter/old"))
         store.put("greeter/new", greeter)
@@ -230,7 +229,9 @@ def wait_for_imports():
                 until(lambda ask=ask: ray.get(ask(has_imported_core), timeout=TIMEOUT), "the imports of a worker")
 
 
-def upgrade(installed, newer, data, *, links):
+def restart_under(load):
+    """Only the group that restarts is loaded, because more calls would take the CPU from its starting nodes."""
+
     def repeat(action, interval):
         count = 0
         while not stop.wait(interval):
@@ -238,6 +239,19 @@ def upgrade(installed, newer, data, *, links):
             count += 1
         return count
 
+    stop = threading.Event()
+    with ThreadPoolExecutor(2) as pool:
+        writer = pool.submit(repeat, load.step, 0.05)
+        watcher = pool.submit(repeat, load.watch, 0.2)  # a restart erases a node's report
+        try:
+            in_this_version(restart, load.name)
+        finally:
+            stop.set()
+    assert writer.result()
+    assert watcher.result()
+
+
+def upgrade(installed, newer, data, *, links):
     assert Path(rayraft.__file__).is_relative_to(installed)
     os.environ["RAYRAFT_WORKER_IDLE_S"] = "3"
     context = ray.init("local", num_cpus=1, include_dashboard=False, log_to_driver=False)
@@ -251,15 +265,8 @@ def upgrade(installed, newer, data, *, links):
     wait_for_imports()
     installed.unlink()
     installed.symlink_to(newer)
-    stop = threading.Event()
-    with ThreadPoolExecutor(2 * len(loads)) as pool:
-        writers = [pool.submit(repeat, load.step, 0.05) for load in loads]
-        watchers = [pool.submit(repeat, load.watch, 0.2) for load in loads]  # a restart erases a node's report
-        try:
-            in_this_version(restart, *(load.name for load in loads))
-        finally:
-            stop.set()
-    assert all(each.result() for each in writers + watchers)
+    for load in loads:
+        restart_under(load)
     for load in loads:
         load.check()
     if links:
