@@ -348,6 +348,7 @@ def a_part_is_forgotten(patch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.release
 def test_semaphore_model_detects_a_planted_bug(monkeypatch: pytest.MonkeyPatch) -> None:
     small_ones_overtake(monkeypatch)
     with pytest.raises(AssertionError):
@@ -355,6 +356,7 @@ def test_semaphore_model_detects_a_planted_bug(monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.long
+@pytest.mark.release
 def test_queue_and_progress_client_model_detects_a_planted_bug(monkeypatch: pytest.MonkeyPatch) -> None:
     a_part_is_forgotten(monkeypatch)
     with pytest.raises(AssertionError):

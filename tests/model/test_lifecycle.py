@@ -152,6 +152,7 @@ FIRST_SEEDS = {
 
 @pytest.mark.long
 @pytest.mark.parametrize("plant", SYMPTOMS)
+@pytest.mark.release
 def test_a_lifecycle_catches_each_planted_bug(plant: Callable[[Patch], None], clients: Clients) -> None:
     with Patch.context() as patch:
         plant(patch)

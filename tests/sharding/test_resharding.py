@@ -199,6 +199,7 @@ def sends_new_calls_first(patch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("plant", [sends_again_what_may_be_done, sends_new_calls_first])
+@pytest.mark.release
 def test_planted_duplication_and_reordering_bugs_are_caught(
     plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:

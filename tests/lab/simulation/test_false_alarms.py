@@ -191,6 +191,7 @@ PLANTS = {
 
 @pytest.mark.long
 @pytest.mark.parametrize("test", PLANTS)
+@pytest.mark.release
 def test_planted_false_alarm_fails_its_test(test: Callable[[], None], monkeypatch: pytest.MonkeyPatch) -> None:
     edit_method(monkeypatch, *PLANTS[test])
     with pytest.raises((AssertionError, Crash)):

@@ -363,6 +363,7 @@ BUGS: dict[str, Plant] = {
 
 @pytest.mark.long
 @pytest.mark.parametrize("bug", BUGS)
+@pytest.mark.release
 def test_disk_dict_model_detects_a_planted_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def check() -> None:
         for seed in range(100):

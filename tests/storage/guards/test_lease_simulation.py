@@ -68,6 +68,7 @@ def test_lease_simulation_is_deterministic_for_a_given_seed() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("bug", PLANTED_BUGS)
+@pytest.mark.release
 def test_lease_simulation_catches_each_planted_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     method, correct, wrong, invariant = PLANTED_BUGS[bug]
     source = textwrap.dedent(inspect.getsource(getattr(DirectoryLease, method)))
