@@ -17,6 +17,7 @@ from tests.sharding.test_startup import Store
 from tests.support import until
 
 
+@pytest.mark.usefixtures("real_workers")  # a node finds Ray's session directory through its ancestor, the raylet
 def test_node_detects_its_rolled_back_disk_from_a_record_on_its_machine_without_peers(
     start_group: Callable[..., rayraft.Handle], tmp_path: Path
 ) -> None:

@@ -4,7 +4,8 @@ The process that the raylet starts is only a stand-in: it passes its arguments a
 lives as long as the forked worker. Each environment has its own server, which ends with the raylet.
 
 A fork cannot change its hash seed, so seeds are reduced to three. Consecutive nodes still differ, and a node keeps its
-seed when it restarts. A test that needs exact seeds or a real start uses the `real_workers` fixture.
+seed when it restarts. The raylet is also no ancestor of a fork. A test that needs that, exact seeds or a real start
+uses the `real_workers` fixture.
 """
 
 import fcntl
