@@ -266,8 +266,8 @@ class Worker(SessionClient[Command]):
                 self._paused_until = now + dice.uniform(0.1, 3.0)
             elif self.held_claims and now >= self._isolated_until and dice.random() < 0.1:
                 self._isolate(dice.uniform(0.5, 2.0) * HEARTBEAT_TIMEOUT)
-        if not (self.stopped and self.idle):
-            self.world.scheduler.after(dice.expovariate(1 / plan.think_time), self._act_and_reschedule)
+        # Even when it is stopped and idle, because a late request of a crashed worker can still begin a run.
+        self.world.scheduler.after(dice.expovariate(1 / plan.think_time), self._act_and_reschedule)
 
     def _take_random_action(self) -> None:
         dice = self._worker_rng

@@ -73,6 +73,11 @@ def test_a_halted_leader_is_not_compared_with_the_archive() -> None:
 
 
 @pytest.mark.long
+def test_a_run_that_a_late_request_begins_finds_a_worker() -> None:
+    assert run([3789423330], MIXED).report_field_sums["acknowledged"] > 0
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [1799507324, 1799507356], ids=["missing module", "restored group"])
 def test_streamed_queries_get_the_right_replies_after_a_fault(seed: int) -> None:
     assert run([seed], MIXED).report_field_sums["acknowledged"] > 0
