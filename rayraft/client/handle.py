@@ -39,6 +39,7 @@ from rayraft.client.process.provider import ClientProvider as ClientProvider
 from rayraft.client.reads import LINEARIZABLE, LOOKUP_READS, Reads
 from rayraft.client.redirect import HandleSettings, reject_call, splittable
 from rayraft.client.requests.backlog import check_batch_size, check_call_size
+from rayraft.client.requests.writers import EnclosableQuery, UnheldQuery
 from rayraft.client.results import Packet, Result
 from rayraft.client.trace import CommandTrace, Trace, TraceCallback, trace_callback
 from rayraft.errors import BadCall, BadConfiguration, RayraftError
@@ -189,7 +190,7 @@ class Handle(Documented):
                 independently, so the command is not atomic. It has no effect until the object is sharded.
             idempotency_key: Identifies one command, so that it is safe to send again from any process. If the group
                 has seen the key, it returns the first outcome, or raises BadCall if that was another call. In a batch,
-                the key and a position identify each command. A key lasts for at least an hour. Queries ignore the key.
+                the key and a position identify each command. A key lasts for at least an hour. Reads ignore the key.
                 In a Ray task, use `rayraft.task_key`.
 
         Raises:
@@ -505,6 +506,13 @@ def _call_encoder(fence: str, key: IdempotencyKey | None = None) -> Callable[...
     return lambda *call: encode_fenced(lock_name, int(token), encode_call(*call))
 
 
+def _query_encoder(fence: str, key: IdempotencyKey | None) -> Callable[..., bytes]:
+    if not fence and key is None:
+        return encode_call
+    encode_command = _call_encoder(fence, key)
+    return lambda *call: EnclosableQuery.of(encode_call(*call), encode_command(*call))
+
+
 def _encode_single_shard(*call: Any) -> bytes:
     return encode_broadcast(encode_call(*call), THIS_SHARD_ONLY)
 
@@ -564,7 +572,7 @@ class Method(DocumentedMethod):
                 encode = splittable(encode)
         else:
             reads = handle._reads
-            encode = _encode_single_shard if handle._single_shard else encode_call
+            encode = _encode_single_shard if handle._single_shard else _query_encoder(handle._fence, handle._key)
             if reads == LINEARIZABLE and not handle._single_shard and _is_lookup(handle._group, name):
                 reads = LOOKUP_READS
         sealed = handle._group.sealed.get(name, {})  # the arguments that are pickled separately
@@ -646,7 +654,10 @@ class Method(DocumentedMethod):
         ``waits`` means that the caller will block on the result immediately.
         """
         send, encode, name, sealed, check, timeout_s, reads, owner = self._send_parameters
-        call = mark(encode(name, args, _resolve_owned_argument(self._settings.group, name, kwargs), sealed, check))
+        encoded = encode(name, args, _resolve_owned_argument(self._settings.group, name, kwargs), sealed, check)
+        call = mark(encoded)
+        if type(encoded) is EnclosableQuery and type(call) is not UnheldQuery:
+            call = EnclosableQuery.of(call, mark(encoded.command))
         return send(call, timeout_s, reads, owner, name, waits=waits)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:

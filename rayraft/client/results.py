@@ -195,6 +195,10 @@ class Packet(Struct, eq=False, weakref=True):
                 return self.calls
             return [call for call in self.calls if call is not WITHDRAWN_CALL]
 
+    def replace_calls(self, replace: Callable[[bytes], bytes]) -> None:
+        with self._lock:
+            self.calls[:] = map(replace, self.calls)
+
     def withdraw(self, positions: Sequence[int]) -> bool:
         """Withdraw all the calls at these positions, or none. Return False if it is too late."""
         with self._lock:

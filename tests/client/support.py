@@ -26,6 +26,7 @@ from rayraft.client.results import Result
 from rayraft.errors import RayraftError
 from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.calls import decode_call, encode_call, encode_results, freeze_result
+from rayraft.machine.checks.query_check import QueryWrites
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
@@ -34,6 +35,7 @@ from rayraft.machine.sharding.shard import Elsewhere
 from rayraft.machine.wire.requests import (
     LATEST_RULES,
     NEW_SESSION,
+    SEND_AS_COMMANDS_REPLY,
     RequestHeader,
     Status,
     not_leader_reply,
@@ -341,6 +343,8 @@ class FlakyGroup:
             try:
                 with _ONE_MACHINE_AT_A_TIME:
                     answer = reply(Status.OK, self.log.machine.machine.query(query_packet(queries)))
+            except QueryWrites as writes:
+                answer = SEND_AS_COMMANDS_REPLY + " ".join(writes.writers).encode()
             except Elsewhere:
                 answer = reply(Status.WRONG_SHARD)
             self._answer(done, answer)

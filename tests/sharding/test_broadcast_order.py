@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+import rayraft
 from rayraft.client.durability import QUORUM
 from rayraft.errors import CommandTimeout
 from rayraft.machine.calls import encode_call
@@ -16,7 +17,7 @@ from rayraft.machine.sharding.routing_table import HOLD_TABLE
 from rayraft.sharding.handle import ShardedHandle
 from rayraft.sharding.operations import ShardCommand
 from tests.client.support import WAIT_TIMEOUT
-from tests.sharding.support import Spread, side_by_side, spread
+from tests.sharding.support import Diary, Spread, side_by_side, spread
 from tests.sharding.test_resharding import PEOPLE
 from tests.support import HANG_TIMEOUT, until
 
@@ -128,6 +129,55 @@ def test_reshard_waits_for_a_command_that_has_reached_only_some_shards(diary: Sp
     signed = kv.sign.remote()
     diary.reshard(3)
     assert (signed.result(), notes(diary)) == (len(PEOPLE), {(0, -1)})
+
+
+class Mailbag(Diary):
+    @rayraft.query(merge=sum)
+    def collect(self) -> int:
+        count = sum(map(len, self.notes.values()))
+        for notes in self.notes.values():
+            notes.clear()
+        return count
+
+
+@pytest.fixture
+def known_to_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """These groups cannot undo a write, so their nodes know the writer from the start."""
+    add = Spread.add
+
+    def add_informed(bag: Any, *args: Any, **kwargs: Any) -> None:
+        add(bag, *args, **kwargs)
+        bag.groups[-1].log.machine.queries.query_check.add_writers(["collect"])
+
+    monkeypatch.setattr(Spread, "add", add_informed)
+
+
+@pytest.mark.usefixtures("known_to_nodes")
+@pytest.mark.parametrize("is_known", [False, True])
+def test_query_that_writes_runs_once_although_only_some_shards_have_moved_keys(is_known: bool) -> None:
+    with spread(0, 3, Mailbag) as bag:
+        kv, writer = bag.handle().options(timeout=HANG_TIMEOUT), bag.handle().options(chunked=True)
+        if is_known:
+            writer.note_all(dict.fromkeys(PEOPLE, 0))
+            assert kv.collect() == len(PEOPLE)
+        writer.note_all(dict.fromkeys(PEOPLE, 1))
+        reshard_until(bag, 4, DECIDE_MOVE)
+        counts: list[int] = []
+        collect = (lambda: kv.collect.remote().result()) if is_known else kv.collect
+        side_by_side(
+            lambda: counts.append(collect()), lambda: until(lambda: kv._router.table.version) and bag.reshard(4)
+        )
+        assert (counts, notes(bag)) == ([len(PEOPLE)], {()})
+
+
+@pytest.mark.usefixtures("known_to_nodes")
+def test_query_that_writes_to_all_shards_honors_its_key() -> None:
+    with spread(0, 2, Mailbag) as bag:
+        bag.reshard(3)
+        kv = bag.handle().options(chunked=True)
+        kv.note_all(dict.fromkeys(PEOPLE, 0))
+        keyed = kv.options(chunked=False, idempotency_key="key")
+        assert [keyed.collect(), keyed.collect(), keyed.count(), kv.collect()] == [len(PEOPLE)] * 3 + [0]
 
 
 def test_hold_of_a_dead_client_expires_and_an_unsettled_table_grants_none(diary: Spread) -> None:

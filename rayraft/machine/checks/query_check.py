@@ -2,6 +2,8 @@
 
 A query runs on one node, directly on the object, because a copy would cost more than most queries. So the node compares
 the object's digest before and after. A false alarm only makes a method a command, which is right whatever it does.
+
+The first calls of each query are compared in full, however long that takes. Later calls are sampled.
 """
 
 import math
@@ -19,12 +21,10 @@ from rayraft.machine.pickling.recursion import dump_object
 from rayraft.machine.pickling.state import added_attributes, object_state, saved_attributes
 
 RECORD_WRITERS = "__rayraft_writers__"  # the command that adds to `Services.writers`
-MAX_CPU_SECONDS = 0.2  # of a state that takes longer to hash, only the small attributes are compared
-CHEAP_CPU_SECONDS = 0.0005  # every packet is checked if hashing is this quick
-MAX_TIME_SHARE = 0.02  # for checks that are not cheap
-BURST_SECONDS = 0.1  # how far they may run ahead of that share
-FIRST_CHECKS = 3  # of each query, which may run ahead by `FIRST_BURST_SECONDS`
-FIRST_BURST_SECONDS = 2.0
+FIRST_CALLS = 3  # of each query on each node
+SAMPLE_TIME_SHARE = 0.02
+MAX_SAMPLE_SECONDS = 0.2  # of CPU time for a digest, and also how far samples may run ahead of their share
+FREE_SAMPLE_SECONDS = 0.0005  # so quick a digest does not count toward the share
 MAX_DISK_VALUES = 16  # that are compared in one check
 _NO_METHOD = ""  # stands for guards
 
@@ -41,11 +41,15 @@ class QueryWrites(BaseException):
         self.writers = sorted(writers)
 
 
+class SlowCheck(BaseException):
+    """Ends a packet that must run again in the background, because the state is large. It has had no effect."""
+
+
 class QueryCheck:
     """Checks the queries and guards of a user's class.
 
-    A *span* is a run of calls between two comparisons. It is a whole packet, unless that has a method with checks left:
-    such a method has spans of its own, so that a change can be traced to it.
+    A *span* is a run of calls between two comparisons. It is a whole packet, except that each first call of a method
+    has a span of its own, so that a change can be traced to it.
 
     1. No result of a span that is seen to change the object is served.
     2. While ``is_dirty``, the object differs from the log. Nothing may use it until the node has rebuilt it.
@@ -59,17 +63,19 @@ class QueryCheck:
         self.found: set[tuple[int, str]] = set()  # the writers that this node has seen, with their class versions
         self._unchecked: set[str] = set()  # since the last digest
         self._unchecked_before_digest: set[str] = set()
-        self._check_counts = Counter[tuple[int, str]]()
+        self.first_calls = Counter[tuple[int, str]]()  # those that were checked, by class version and name
+        self.may_defer = False  # whether to raise SlowCheck instead of hashing a large state
         self._has_deep_guard = False  # a guard has changed more than a shallow snapshot can restore
         self._hasher = AttributeHasher()
         self._is_cheap = True
+        self.is_comparing = False
         self.seconds_spent = 0.0  # on all comparisons of digests
-        self._paid_until = 0.0  # when the time spent on checks is within `MAX_TIME_SHARE` again
+        self._paid_until = 0.0  # when the time spent on samples is within their share again
         self._fingerprint: Fingerprint | None = None  # of the present state
 
         # The current span.
         self._span: set[str] = set()
-        self._is_span_exclusive = False
+        self._is_first_call = False
         self._shallow: ShallowSnapshot | None = None
         self._disk_values: list[tuple[Any, bytes | None]] = []
 
@@ -109,7 +115,7 @@ class QueryCheck:
     # --- queries ------------------------------------------------------------------------------------------------------
 
     def run_queries(self, run: Callable[[], list[Any]]) -> list[Any]:
-        """Run a packet whose calls go through `call`. Raise QueryWrites."""
+        """Run a packet whose calls go through `call`. Raise QueryWrites or SlowCheck."""
         try:
             return run()
         finally:
@@ -127,26 +133,27 @@ class QueryCheck:
         key = self._instance.version, name
         if key in self.found or key in self._instance.services.writers:
             raise QueryWrites([name])
-        has_checks_left = self._check_counts[key] < FIRST_CHECKS
-        if self._span and (has_checks_left or self._is_span_exclusive):
+        is_first_call = self.first_calls[key] < FIRST_CALLS
+        if self._span and (is_first_call or self._is_first_call):
             self._end_span()
         if not self._span:
-            self._begin_span(key)
+            self._begin_span(is_first_call=is_first_call)
             self._instance.rows.on_query_read = self._watch_disk_value
             self._instance.rows.has_refused_write = False
+        if is_first_call:
+            self.first_calls[key] += 1
         self._span.add(name)
 
-    def _begin_span(self, key: tuple[int, str]) -> None:
-        self._is_span_exclusive = self._check_counts[key] < FIRST_CHECKS
-        burst = BURST_SECONDS
-        if self._is_span_exclusive:
-            self._check_counts[key] += 1
-            burst = FIRST_BURST_SECONDS
-        if not self._is_cheap and (self._paid_until - time.monotonic()) * MAX_TIME_SHARE > burst:
+    def _begin_span(self, *, is_first_call: bool) -> None:
+        self._is_first_call = is_first_call
+        if not self._is_cheap or (is_first_call and type(self._fingerprint) is not bytes):
             self._fingerprint = None
-        elif self._fingerprint is None or not self._is_cheap:  # the first time may have been slow by chance
-            self._fingerprint = self._take_fingerprint()
+        if self._fingerprint is None and (is_first_call or self._is_sample_due()):
+            self._fingerprint = self._measure(self._take_fingerprint)
         self._shallow = None if type(self._fingerprint) is bytes else take_shallow_snapshot(self._attributes)
+
+    def _is_sample_due(self) -> bool:
+        return self._is_cheap or (self._paid_until - time.monotonic()) * SAMPLE_TIME_SHARE <= MAX_SAMPLE_SECONDS
 
     def _end_span(self) -> None:
         names, self._span = self._span, set()
@@ -163,7 +170,7 @@ class QueryCheck:
             self.add_writers(names)
             raise QueryWrites(names)
         for name in names:
-            del self._check_counts[self._instance.version, name]
+            del self.first_calls[self._instance.version, name]
         raise QueryWrites(())
 
     def _has_written_to_disk(self, values: list[tuple[Any, bytes | None]]) -> bool:
@@ -179,7 +186,7 @@ class QueryCheck:
     def run_without_effect(self, run: Callable[[], list[Any]]) -> list[Any]:
         """Run calls that no caller could send as commands, such as guards, and undo their changes."""
         shallow = take_shallow_snapshot(self._attributes)
-        self._begin_span((self._instance.version, _NO_METHOD))
+        self._begin_span(is_first_call=False)
         copy = dump_object(self._instance.obj) if self._has_deep_guard and type(self._fingerprint) is bytes else None
         self._span = {_NO_METHOD}
         try:
@@ -212,14 +219,10 @@ class QueryCheck:
         before = self._fingerprint
         if before is None:
             return False
-        began = time.monotonic()
         if isinstance(before, bytes):
-            has_changed = self._state_digest(math.inf) != before
-        else:
-            after = self._attribute_digests()
-            has_changed = any(digest and after.get(name) not in (None, digest) for name, digest in before.items())
-        self._charge(began)
-        return has_changed
+            return self._measure(self._state_digest) != before
+        after = self._measure(self._attribute_digests)
+        return any(digest and after.get(name) not in (None, digest) for name, digest in before.items())
 
     def _has_shallow_change(self, before: ShallowSnapshot) -> bool:
         """Return whether an attribute has changed, other than one that is left out of the state."""
@@ -230,20 +233,31 @@ class QueryCheck:
         return is_removed or not saved_attributes(self._instance.obj).keys().isdisjoint(changed)
 
     def _take_fingerprint(self) -> Fingerprint:
-        began, cpu_began = time.monotonic(), time.thread_time()
-        digest = self._state_digest(cpu_began + MAX_CPU_SECONDS)
+        began = time.thread_time()
+        is_limited = self.may_defer or not self._is_first_call
+        try:
+            digest = self._state_digest(began + MAX_SAMPLE_SECONDS if is_limited else math.inf)
+        except OverLimit:
+            if self._is_first_call:
+                raise SlowCheck from None
+            digest = None
         fingerprint = digest or self._attribute_digests()
-        self._is_cheap = time.thread_time() - cpu_began <= CHEAP_CPU_SECONDS
-        self._charge(began)
+        self._is_cheap = time.thread_time() - began <= FREE_SAMPLE_SECONDS
         return fingerprint
 
-    def _charge(self, began: float) -> None:
-        seconds = time.monotonic() - began
-        self.seconds_spent += seconds
-        if not self._is_cheap:
-            self._paid_until = max(self._paid_until, began) + seconds / MAX_TIME_SHARE
+    def _measure[Value](self, take_digest: Callable[[], Value]) -> Value:
+        began = time.monotonic()
+        self.is_comparing = True
+        try:
+            return take_digest()
+        finally:
+            self.is_comparing = False
+            seconds = time.monotonic() - began
+            self.seconds_spent += seconds
+            if not (self._is_cheap or self._is_first_call):
+                self._paid_until = max(self._paid_until, began) + seconds / SAMPLE_TIME_SHARE
 
-    def _state_digest(self, deadline: float) -> bytes | None:
+    def _state_digest(self, deadline: float = math.inf) -> bytes | None:
         """Hash what a snapshot holds. The class's digest hook may cover only a part of that."""
         obj = self._instance.obj
         try:
@@ -257,7 +271,7 @@ class QueryCheck:
 
 
 def _digest(value: Any, deadline: float = math.inf) -> bytes | None:
-    """Return None if hashing fails, or is not done when this thread's CPU time reaches ``deadline``."""
+    """Return None if hashing fails. Raise OverLimit when this thread's CPU time reaches ``deadline``."""
 
     def watch(part: Any) -> None:
         if time.thread_time() > deadline:
@@ -265,5 +279,5 @@ def _digest(value: Any, deadline: float = math.inf) -> bytes | None:
 
     try:
         return linear_digest(value, watch=id if deadline == math.inf else watch)
-    except Exception, OverLimit:
+    except Exception:
         return None

@@ -53,6 +53,11 @@ class QueryStalls:
         if now >= stall.next_transfer_at and self._raft.transfer_to_best_follower(avoid=self._current_reports()):
             stall.next_transfer_at = now + 2 * timeout  # if this transfer fails
 
+    def postpone(self) -> None:
+        """Call this instead of `advance` to count the stall from now."""
+        assert self._stall is not None
+        self._stall.next_transfer_at = self._clock.read() + self._raft.config.election_timeout
+
     def end(self) -> None:
         stall, self._stall = self._stall, None
         if stall is not None and stall.is_reported:

@@ -2,6 +2,7 @@
 
 import io
 import itertools
+import math
 import random
 from collections import defaultdict
 from collections.abc import Iterator
@@ -11,7 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from rayraft import DiskDict
+from rayraft import DiskDict, StaleFence
 from rayraft.machine.api.decorators import command, query
 from rayraft.machine.calls import Call, encode_call
 from rayraft.machine.checks import query_check
@@ -83,7 +84,7 @@ class Votes:
 def used(machine: ObjectMachine) -> ObjectMachine:
     """Return a machine whose first queries were checked and changed nothing."""
     run(machine, "vote", "ann")
-    for _ in range(query_check.FIRST_CHECKS + 1):
+    for _ in range(query_check.FIRST_CALLS + 1):
         for name, args in (("votes_for", ("ann",)), ("votes_at", ("here", "ann")), ("total", ())):
             ask(machine, name, *args)
     return machine
@@ -135,8 +136,8 @@ def test_change_is_traced_to_one_method_of_a_packet() -> None:
 
 def test_large_object_is_sampled_and_always_shows_a_resized_attribute(monkeypatch: pytest.MonkeyPatch) -> None:
     machine = used(ObjectMachine(Votes))
-    monkeypatch.setattr(query_check, "CHEAP_CPU_SECONDS", -1)
-    monkeypatch.setattr(query_check, "BURST_SECONDS", -1e9)
+    monkeypatch.setattr(query_check, "FREE_SAMPLE_SECONDS", -1)
+    monkeypatch.setattr(query_check, "MAX_SAMPLE_SECONDS", -1e9)
     run(machine, "fill", 2000)
     ask(machine, "total")
     monkeypatch.setattr(query_check, "linear_digest", None)
@@ -146,12 +147,47 @@ def test_large_object_is_sampled_and_always_shows_a_resized_attribute(monkeypatc
 
 
 def test_small_attributes_of_a_huge_object_are_compared(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(query_check, "MAX_CPU_SECONDS", -1)
-    machine = ObjectMachine(Votes)
+    monkeypatch.setattr(query_check, "MAX_SAMPLE_SECONDS", -1)
+    monkeypatch.setattr(query_check, "FREE_SAMPLE_SECONDS", math.inf)
+    machine = used(ObjectMachine(Votes))
     run(machine, "vote", "ann")
-    assert ask(machine, "votes_at", "here", "ann") == 1
+    assert ask(machine, "votes_at", "here", "ann") == 2
     with pytest.raises(QueryWrites):
         ask(machine, "votes_at", "here", "bob")
+
+
+def test_first_calls_are_compared_in_full_without_time_for_samples(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(query_check, "FREE_SAMPLE_SECONDS", -1)
+    monkeypatch.setattr(query_check, "MAX_SAMPLE_SECONDS", -1e9)
+    machine = ObjectMachine(Votes)
+    run(machine, "vote", "ann")
+    for _ in range(10):
+        ask(machine, "total")
+    for _ in range(query_check.FIRST_CALLS - 1):
+        ask(machine, "votes_at", "here", "ann")
+    with pytest.raises(QueryWrites):
+        ask(machine, "votes_at", "here", "bob")
+
+
+def test_writer_honors_an_idempotency_key_and_a_reader_ignores_it(sandbox: Sandbox) -> None:
+    handle = sandbox.start(Votes)
+    for key, ticket in (("first", 1), ("second", 2)):
+        keyed = handle.options(idempotency_key=key)
+        assert keyed.total() == 0
+        assert [keyed.ticket(), keyed.ticket.remote().result(), keyed.ticket()] == [ticket] * 3
+    sandbox.restart()
+    assert handle.ticket() == 3
+
+
+def test_writer_honors_a_fence(sandbox: Sandbox) -> None:
+    handle = sandbox.start(Votes)
+    handle.options(fence="lock:2").vote("ann")
+    stale = handle.options(fence="lock:1")
+    assert stale.total() == 1
+    for _ in range(2):
+        with pytest.raises(StaleFence):
+            stale.ticket()
+    assert handle.options(fence="lock:2").ticket() == 1
 
 
 class Sampler:
@@ -239,9 +275,9 @@ class Connected:
         return self.rows[row]
 
 
-@pytest.mark.parametrize("limit", [-1, query_check.MAX_CPU_SECONDS])
+@pytest.mark.parametrize("limit", [-1, query_check.MAX_SAMPLE_SECONDS])
 def test_query_may_change_attributes_that_getstate_omits(monkeypatch: pytest.MonkeyPatch, limit: float) -> None:
-    monkeypatch.setattr(query_check, "MAX_CPU_SECONDS", limit)
+    monkeypatch.setattr(query_check, "MAX_SAMPLE_SECONDS", limit)
     monkeypatch.setattr(Connected, "opened", 0)
     machine = ObjectMachine(Connected)
     for number in range(20):
@@ -351,6 +387,14 @@ def test_waiting_query_may_write(sandbox: Sandbox) -> None:
         taken = handle.take.remote("ann")
         handle.put("ann", item)
         assert taken.result() == item
+
+
+def test_waiting_writer_honors_an_idempotency_key(sandbox: Sandbox) -> None:
+    handle = sandbox.start(Mailboxes)
+    for item in range(2):
+        handle.put("ann", item)
+    assert [handle.options(idempotency_key="key").take("ann") for _ in range(2)] == [1, 1]
+    assert handle.take("ann") == 0
 
 
 def test_guard_has_no_effect_and_needs_only_one_rebuild() -> None:

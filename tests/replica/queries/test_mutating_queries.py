@@ -70,10 +70,10 @@ def test_change_is_undone_and_every_node_learns_to_redirect_the_query(group: Gro
 def test_divergence_makes_commands_of_the_queries_that_were_not_checked(
     group: Group, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name in ("CHEAP_CPU_SECONDS", "BURST_SECONDS"):
+    for name in ("FREE_SAMPLE_SECONDS", "MAX_SAMPLE_SECONDS"):
         monkeypatch.setattr(query_check, name, -1e9)
     leader = group.elect()
-    for _ in range(query_check.FIRST_CHECKS):
+    for _ in range(query_check.FIRST_CALLS):
         assert votes(group, leader, "here", "ann") == 3
     assert votes(group, leader, "here", "bob") == 0  # deep inside, and the first calls were good
     compare(group)

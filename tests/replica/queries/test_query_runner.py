@@ -447,3 +447,32 @@ def test_time_of_the_check_for_changes_does_not_keep_a_query_in_forked_children(
     with forking(Reports, slow="pid") as (_, reports):
         assert reports.pid() != os.getpid()
         assert reports.pid() == os.getpid()
+
+
+class Tickets:
+    def __init__(self) -> None:
+        self.counters = {"tickets": [0]}
+
+    def touch(self) -> None: ...
+
+    @rayraft.query
+    def pid(self) -> int:
+        return os.getpid()
+
+    @rayraft.query
+    def take(self) -> int:
+        self.counters["tickets"][0] += 1
+        return self.counters["tickets"][0]
+
+
+@pytest.mark.parametrize("can_fork", [True, False])
+def test_first_calls_on_a_large_state_are_checked_in_the_background(
+    monkeypatch: pytest.MonkeyPatch, can_fork: bool
+) -> None:
+    monkeypatch.setattr(query_check, "MAX_SAMPLE_SECONDS", -1e9)
+    monkeypatch.setattr(query_check, "FREE_SAMPLE_SECONDS", -1)
+    monkeypatch.setattr(query_runner, "has_memory_to_fork", lambda: can_fork)
+    with forking(Tickets) as (_group, tickets):
+        are_forked = [tickets.pid() != os.getpid() for _ in range(query_check.FIRST_CALLS + 1)]
+        assert are_forked == [can_fork] * query_check.FIRST_CALLS + [False]
+        assert [tickets.take() for _ in range(5)] == [1, 2, 3, 4, 5]

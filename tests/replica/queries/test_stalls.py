@@ -10,6 +10,7 @@ import pytest
 
 import rayraft
 from rayraft.machine.calls import encode_call
+from rayraft.machine.checks import query_check
 from rayraft.machine.sharding.moves.commands import READ_PAGE
 from rayraft.machine.user_code import UserCall
 from rayraft.machine.wire.chunks import decode_reply_chunk, encode_chunk_request, with_chunked_reply_flags
@@ -148,6 +149,14 @@ def check_a_stalled_leader_transfers_leadership() -> None:
 
 def test_a_stalled_leader_transfers_leadership_and_keeps_replicating() -> None:
     check_a_stalled_leader_transfers_leadership()
+
+
+def test_slow_check_for_writes_costs_neither_the_leadership_nor_the_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    stalled = Stalled(can_fork=False)
+    term = stalled.node.raft.term
+    monkeypatch.setattr(query_check, "linear_digest", lambda value, watch: bytes(zone_of("far")))
+    stalled.run(lambda: stalled.keep_fetching(2 * pausing.MAX_QUERY_PAUSE_SECONDS))
+    assert (result_of(stalled.fetch()), stalled.node.raft.term) == ((7, 0), term)
 
 
 def check_no_fork_sees_a_half_built_table() -> None:
