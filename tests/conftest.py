@@ -87,6 +87,14 @@ def _restore_rules(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture(autouse=True)
+def _resume_forking() -> Iterator[None]:
+    """A child that dies or hangs in a test stops the forks of the whole process, which later tests would inherit."""
+    yield
+    if forked := sys.modules.get("rayraft.replica.memory.forked"):  # Windows cannot import it
+        forked._has_lost_child.clear()
+
+
+@pytest.fixture(autouse=True)
 def _no_stray_ray() -> Iterator[None]:
     """`rayraft.start` starts a Ray if there is none, and that one would keep the shared Ray from starting."""
 

@@ -1,6 +1,7 @@
 """Read a process's entry in Linux's /proc."""
 
 from contextlib import suppress
+from pathlib import Path
 from typing import NamedTuple
 
 
@@ -27,3 +28,23 @@ def sleep_mark(thread: int) -> str:
         if "State:\tS (sleeping)\n" in lines:
             return wait.read() + "".join(line for line in lines if "ctxt_switches" in line)
     return ""
+
+
+def deadlock_mark(pid: int, ignored_thread: str) -> str:
+    """Return text that changes when a thread of a process wakes up, or "" if one may still wake up by itself."""
+    with suppress(OSError):
+        if read_stat(pid).state == "T":
+            return "stopped"
+        tasks = Path(f"/proc/{pid}/task").iterdir()
+        threads = [int(task.name) for task in tasks if (task / "comm").read_bytes().strip() != ignored_thread.encode()]
+        marks = [sleep_mark(thread) for thread in threads]
+        if all("futex" in mark for mark in marks) and not any(map(_has_futex_timeout, threads)):
+            return "".join(marks)
+    return ""
+
+
+def _has_futex_timeout(thread: int) -> bool:
+    with suppress(OSError, ValueError):  # some containers hide the system call
+        _number, _address, _operation, _value, timeout, *_ = Path(f"/proc/{thread}/syscall").read_text().split()
+        return int(timeout, 16) != 0
+    return False

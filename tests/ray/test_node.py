@@ -1,7 +1,7 @@
 """Operators' questions do not keep a node from its work."""
 
 import os
-import signal
+import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -68,15 +68,18 @@ def test_failed_digest_raises_storage_error(node: NodeService, monkeypatch: pyte
 
 
 def test_hung_digest_times_out_with_storage_error(node: NodeService, monkeypatch: pytest.MonkeyPatch) -> None:
+    may_end = threading.Event()
+
     def hang(digests: StateDigests) -> bytes:
-        signal.pause()
-        return b"never"
+        may_end.wait(60)
+        return b"late"
 
     monkeypatch.setattr(StateDigests, "for_operators", hang)
     monkeypatch.setattr("rayraft.ray.process.service.DIGEST_TIMEOUT_SECONDS", 0.0)
     monkeypatch.setattr("rayraft.replica.memory.state_reader.MAX_LOCK_WAIT_SECONDS", 0.0)
     with pytest.raises(StorageError, match="hung for"):
         node.digest()
+    may_end.set()
 
 
 def test_a_node_with_too_large_an_object_warns_and_stays_healthy(

@@ -37,11 +37,12 @@ def dry_run(work: Callable[[], bytes], seconds: float, while_waiting: Callable[[
         return work()
 
     with own_end, child_end:
-        child = fork(work_in_child, keep=child_end.fileno(), background=False)
+        child = fork(work_in_child, keep=child_end.fileno(), background=False, may_exit=True)
         deadline = time.monotonic() + seconds
-        with suppress(Exception):  # if a read fails, the command meets that fault itself
+        with suppress(Exception):  # after a failed read or a deadlock, the command runs in the node
             while child.pipe not in wait([own_end, child.pipe], POLL_SECONDS) and time.monotonic() < deadline:
                 while_waiting()
+                child.raise_if_deadlocked()
                 if own_end.poll():
                     method, args = own_end.recv()
                     own_end.send(getattr(engine, method)(*args))

@@ -9,12 +9,14 @@
 5. It aborts before its pages exhaust memory, and is the OOM killer's first choice if that comes too late.
 6. It is never forked while another thread is in the middle of user code (`rayraft.machine.user_code`), or if a library
    would not survive that (`survives_fork`).
+7. Once a child has died or hung, the process never forks again, and does the work itself (`ChildLost`).
 """
 
 import contextlib
 import fcntl
 import gc
 import itertools
+import logging
 import os
 import select
 import signal
@@ -27,16 +29,19 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
+from rayraft.machine.disk.rows import EngineDetached
 from rayraft.machine.user_code import is_user_code_running
 from rayraft.replica.memory.headroom import headroom
 from rayraft.util import linux
-from rayraft.util.procfs import sleep_mark
+from rayraft.util.procfs import deadlock_mark, sleep_mark
+
+log = logging.getLogger("rayraft")
 
 # Added to the parent's niceness; under contention the child gets a third of its share, enough to finish in time.
 CHILD_NICE_INCREMENT = 5
 MAX_LOCK_WAIT_SECONDS = 60.0  # for other children on the machine, in case one of them is busy forever
-STALL_SECONDS = 2.0  # a thread that sleeps for this long without waking up counts as hung
-FORK_UNSAFE_MODULES = ("cupy", "duckdb", "jax", "polars", "tensorflow")  # a child lacks their threads or their GPU
+STALL_SECONDS = 1.0  # a thread that sleeps for this long without waking up counts as hung
+FORK_UNSAFE_MODULES = ("cupy", "duckdb", "jax", "polars", "tensorflow")  # a shortcut: no child needs to fail first
 POLL_SECONDS = 0.02  # seconds
 MAX_PAGE_COPY_RATE = 4 << 30  # the assumed maximum rate, in bytes per second, at which headroom shrinks
 MAX_RESULT_BYTES: Final = 4095  # bytes; together with `_RESULT_PREFIX`, this fits in a pipe without blocking
@@ -44,6 +49,9 @@ MAX_RESULT_BYTES: Final = 4095  # bytes; together with `_RESULT_PREFIX`, this fi
 _RESULT_PREFIX: Final = b"+"  # prefixes a result; any other byte prefixes a failure reason
 _FAILURE_PREFIX: Final = b"-"
 _OUT_OF_MEMORY_PREFIX: Final = b"m"
+_UNSUITABLE_PREFIX: Final = b"u"
+_WATCHER: Final = "rayraft-watcher"  # names a child's threads that do no part of its work; Linux keeps 15 bytes
+_has_lost_child = threading.Event()
 
 
 class ParentExited(Exception):
@@ -62,13 +70,25 @@ class OutOfHeadroom(ForkUnsuitable):
     """A forked child aborted because memory ran low."""
 
 
+class ChildLost(ForkUnsuitable):
+    """A forked child has died or hung, probably because it lacks a library's threads. See `stop_forking`."""
+
+
+def stop_forking(reason: str) -> ChildLost:
+    """Keep this process from forking again, and return the error to raise for the child that was lost."""
+    _has_lost_child.set()
+    log.warning("this node pauses from now on instead of forking, because it has lost a forked child: %s", reason)
+    return ChildLost(reason)
+
+
 class ForkedChild:
     """A handle to a forked child, which may be running or finished."""
 
-    def __init__(self, pid: int, pipe: int) -> None:
+    def __init__(self, pid: int, pipe: int, *, may_exit: bool = False) -> None:
         self.pid = pid
+        self._may_exit = may_exit
         self.pipe = pipe  # the read end of the result pipe
-        self._sleep_mark = ""
+        self._deadlock_mark = ""
         self._marked_at = time.monotonic()
         self._reaped = False  # once `waitpid` has reaped the child, its PID may be reused
         self._pidfd: int | None = None  # a pidfd, which unlike the PID is never reused
@@ -85,23 +105,23 @@ class ForkedChild:
             if not ended:
                 return None
             output = b""  # another process has inherited the pipe
-        if output[:1] == _OUT_OF_MEMORY_PREFIX:
-            raise OutOfHeadroom("memory ran low, so its forked process aborted")
+        if not output:
+            reason = "its process exited without a result and may have been killed"
+            raise ChildFailed(reason) if self._may_exit else stop_forking(reason)
         if output[:1] != _RESULT_PREFIX:
-            raise ChildFailed(
-                output[1:].decode(errors="replace") or "its process exited without a result and may have been killed"
-            )
+            failures = {_OUT_OF_MEMORY_PREFIX: OutOfHeadroom, _UNSUITABLE_PREFIX: ForkUnsuitable}
+            raise failures.get(output[:1], ChildFailed)(output[1:].decode(errors="replace"))
         return output[1:]
 
     def raise_if_deadlocked(self) -> None:
-        """Raise ForkUnsuitable if the child has waited for a lock ever since the check before."""
+        """Raise ChildLost if all of the child's threads have waited for each other ever since the check before."""
         if time.monotonic() < self._marked_at + STALL_SECONDS:
             return
-        before = self._sleep_mark
-        self._sleep_mark = sleep_mark(self.pid)
+        before = self._deadlock_mark
+        self._deadlock_mark = deadlock_mark(self.pid, _WATCHER)
         self._marked_at = time.monotonic()
-        if "futex" in before and before == self._sleep_mark:
-            raise ForkUnsuitable("its forked process waited for a thread that only the node's process has")
+        if before and before == self._deadlock_mark:
+            raise stop_forking("its forked process waited for a thread that only the node's process has")
 
     def wait(self, seconds: float) -> bytes:
         """Wait for the result and stop the child. Raise ChildFailed on failure or after ``seconds``."""
@@ -156,7 +176,7 @@ class ForkedChild:
 
 def survives_fork() -> bool:
     """Return whether a child could use the libraries that this process has loaded. This decides for every fork."""
-    if any(name in sys.modules for name in FORK_UNSAFE_MODULES):
+    if _has_lost_child.is_set() or any(name in sys.modules for name in FORK_UNSAFE_MODULES):
         return False
     cuda = sys.modules.get("torch.cuda")
     mps = sys.modules.get("torch.backends.mps")  # Apple's GPU, which does not tell whether it is in use
@@ -165,12 +185,15 @@ def survives_fork() -> bool:
     return False
 
 
-def fork(work: Callable[[], bytes], *, keep: int | None = None, background: bool = True) -> ForkedChild:
+def fork(
+    work: Callable[[], bytes], *, keep: int | None = None, background: bool = True, may_exit: bool = False
+) -> ForkedChild:
     """Fork a child that calls ``work``, which must return at most `MAX_RESULT_BYTES` bytes.
 
     The child sees the state as of this call, however late it starts (`MAX_LOCK_WAIT_SECONDS`), but has none of the open
     files except the descriptor ``keep``. It exits without cleanup, and is killed when the calling thread ends. Turn off
-    ``background`` if a caller is waiting for the result. Raise OSError if the fork fails or is unsafe.
+    ``background`` if a caller is waiting for the result. With ``may_exit``, the child's death is blamed on ``work``
+    and not on the fork. Raise OSError if the fork fails or is unsafe.
     """
     if not survives_fork():
         raise OSError("the process has loaded a library that does not survive a fork")
@@ -196,20 +219,24 @@ def fork(work: Callable[[], bytes], *, keep: int | None = None, background: bool
         try:
             _raise_if_user_code_is_running()  # a thread may have entered it since the first check
             _exit_with_parent(node)
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)  # with which a library may refuse to run in a child
             _close_descriptors_except({pipe_end} if keep is None else {pipe_end, keep})
             gc.disable()  # a collection writes to every object it visits, which copies shared pages
             _stop_using_openmp_pools()
             os.nice(CHILD_NICE_INCREMENT if background else 0)
-            _abort_child_on_low_memory(lambda: answer(_OUT_OF_MEMORY_PREFIX))
+            _abort_child_on_low_memory(lambda: answer(_OUT_OF_MEMORY_PREFIX + b"memory ran low, so its child aborted"))
             with machine_wide_lock(lambda: _raise_if_parent_exited(node)) if background else contextlib.nullcontext():
                 answer(_RESULT_PREFIX + work())  # exit while holding the lock, since the next child needs this memory
         except BaseException as error:
-            answer(_FAILURE_PREFIX + f"{type(error).__name__}: {error}".encode()[:MAX_RESULT_BYTES])
+            if _has_lost_child.is_set():  # this child has lost its own, so the node must stop forking too
+                answer(b"")
+            prefix = _UNSUITABLE_PREFIX if isinstance(error, ForkUnsuitable | EngineDetached) else _FAILURE_PREFIX
+            answer(prefix + f"{type(error).__name__}: {error}".encode()[:MAX_RESULT_BYTES])
         finally:
             os._exit(0)
     os.close(pipe_end)
     os.set_blocking(pipe, False)
-    return ForkedChild(pid, pipe)
+    return ForkedChild(pid, pipe, may_exit=may_exit)
 
 
 def _raise_if_user_code_is_running() -> None:
@@ -227,7 +254,7 @@ def _stop_using_openmp_pools() -> None:
 
 def _exit_with_parent(node: int) -> None:
     if not linux.die_with_parent():
-        threading.Thread(target=_exit_when_orphaned, args=(node,), name="rayraft-orphan", daemon=True).start()
+        threading.Thread(target=_exit_when_orphaned, args=(node,), name=_WATCHER, daemon=True).start()
     _raise_if_parent_exited(node)  # the parent may have exited before that took effect
 
 
@@ -253,7 +280,7 @@ def _abort_child_on_low_memory(abort: Callable[[], None]) -> None:
     with contextlib.suppress(OSError):
         Path("/proc/self/oom_score_adj").write_text("1000")
     with contextlib.suppress(RuntimeError):  # no thread can be started
-        threading.Thread(target=watch, name="rayraft-headroom", daemon=True).start()
+        threading.Thread(target=watch, name=_WATCHER, daemon=True).start()
 
 
 def _close_descriptors_except(keep: set[int]) -> None:
@@ -282,7 +309,7 @@ def machine_wide_lock(check: Callable[[], None]) -> Iterator[None]:
                 check()
             done = threading.Event()
             args = lock, threading.get_native_id(), done
-            watcher = threading.Thread(target=_unlock_if_hung, args=args, name="rayraft-unlock", daemon=True)
+            watcher = threading.Thread(target=_unlock_if_hung, args=args, name=_WATCHER, daemon=True)
             watcher.start()
             held.callback(watcher.join)
             held.callback(done.set)

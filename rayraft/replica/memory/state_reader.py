@@ -3,7 +3,6 @@
 import errno
 import time
 from collections.abc import Callable
-from math import inf
 
 from rayraft.machine.user_code import is_user_code_running
 from rayraft.replica.memory.forked import (
@@ -13,6 +12,7 @@ from rayraft.replica.memory.forked import (
     ForkUnsuitable,
     OutOfHeadroom,
     fork,
+    stop_forking,
     survives_fork,
 )
 from rayraft.replica.memory.headroom import has_memory_to_fork, headroom, state_bytes
@@ -25,16 +25,12 @@ URGENT_COPIES = 4  # of the state that must fit in memory for a child not to wai
 Work = Callable[[], bytes]
 
 
-class WorkHung(ChildFailed):
-    """The work made no progress, for example because a lock was held during the fork."""
-
-
 class StateReader:
     """Runs one piece of work at a time, on the state as it was at the start. New work cancels the current one.
 
     1. The work runs in a forked child. If that is unsafe, memory is short or the fork fails, it runs in this process
        while the node pauses (`rayraft.replica.memory.pausing`).
-    2. After a child has run out of memory or deadlocked, the next work does not fork.
+    2. After `ForkUnsuitable`, the caller starts the work again, and it does not fork. After `ChildLost`, none does.
     3. Work that hangs fails. A child is killed. A thread cannot be, so the pause lasts until it returns.
     4. Urgent work does not wait for the other children on the machine, unless memory is tight.
     """
@@ -82,13 +78,13 @@ class StateReader:
     def _lacks_memory(self) -> bool:
         return survives_fork() and (self._has_run_out_of_memory or not has_memory_to_fork(self._extra_bytes()))
 
-    def try_fork(self, work: Work, *, keep: int | None = None, background: bool = True) -> bool:
+    def try_fork(self, work: Work, *, keep: int | None = None, background: bool = True, may_exit: bool = False) -> bool:
         """Start ``work`` in a child, and return whether that was possible. See `fork` for the options."""
         self.cancel()
         if is_user_code_running() or not self._may_fork():
             return False
         try:
-            self._watch(fork(work, keep=keep, background=background))
+            self._watch(fork(work, keep=keep, background=background, may_exit=may_exit))
         except OSError as error:
             self._has_run_out_of_memory = error.errno == errno.ENOMEM
         self._last_fork_failed = not self.busy  # `_watch` has set ``busy`` if there is a child
@@ -118,7 +114,7 @@ class StateReader:
         try:
             result = self.worker.result()
             if result is None:
-                if isinstance(self.worker, ForkedChild) and self._time_limit < inf:  # a query may wait for anything
+                if isinstance(self.worker, ForkedChild):
                     self.worker.raise_if_deadlocked()
                 self._raise_if_hung(progress)
                 return None
@@ -131,7 +127,7 @@ class StateReader:
         return result
 
     def _raise_if_hung(self, progress: int | None) -> None:
-        """Raise WorkHung if ``progress`` has stayed the same for too long. It is None if the work reports none."""
+        """Raise ChildFailed if ``progress`` has stayed the same for too long. It is None if the work reports none."""
         if progress != self._progress:
             self._progress = progress
             self._progressed_at = time.monotonic()
@@ -143,7 +139,8 @@ class StateReader:
             timeouts = 1 + state_bytes() // BYTES_PER_TIMEOUT
             if seconds <= timeouts * self._time_limit:
                 return
-        raise WorkHung(f"it hung for {seconds:.0f} s")
+        reason = f"it hung for {seconds:.0f} s"
+        raise stop_forking(reason) if isinstance(self.worker, ForkedChild) else ChildFailed(reason)
 
     def cancel(self) -> None:
         """Kill the child, or abandon the thread."""

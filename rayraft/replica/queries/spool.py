@@ -48,9 +48,9 @@ class Spool:
         self.reader = StateReader(timeout=inf)  # a query may run for as long as its client waits
         self.size = 0  # known once the reply is complete
 
-    def write_in_child(self, write: WriteReplyCallback) -> bool:
+    def write_in_child(self, write: WriteReplyCallback, *, may_exit: bool) -> bool:
         """Write the reply in a forked child, which sees the current state. Return whether one has started."""
-        return self.reader.try_fork(lambda: self._write(write), keep=self._fd, background=False)
+        return self.reader.try_fork(lambda: self._write(write), keep=self._fd, background=False, may_exit=may_exit)
 
     def write_in_thread(self, write: WriteReplyCallback, pause: Pause) -> None:
         self.reader.start_thread(lambda: self._write(write), pause)

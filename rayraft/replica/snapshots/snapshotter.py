@@ -8,7 +8,6 @@ from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, BinaryIO, Final, Protocol, cast
 
-from rayraft.machine.disk.rows import EngineDetached
 from rayraft.machine.pickling.recursion import save_to_bytes, use_compact_pickle_memo, with_deep_stack
 from rayraft.raft.types import SnapshotMeta
 from rayraft.replica.memory.forked import POLL_SECONDS, ChildFailed, ForkedChild, ForkUnsuitable, machine_wide_lock
@@ -21,14 +20,8 @@ from rayraft.replica.memory.headroom import (
     state_bytes,
 )
 from rayraft.replica.memory.pausing import Pause, StateReaderThread
-from rayraft.replica.memory.state_reader import HANG_TIMEOUT_SECONDS, StateReader, WorkHung
-from rayraft.replica.snapshots.trial_load import (
-    TrialInconclusive,
-    TrialLacksMemory,
-    TrialLoad,
-    load_in_child,
-    load_in_process,
-)
+from rayraft.replica.memory.state_reader import HANG_TIMEOUT_SECONDS, StateReader
+from rayraft.replica.snapshots.trial_load import TrialLacksMemory, TrialLoad, load_in_child, load_in_process
 from rayraft.storage.protocol import SnapshotStore
 from rayraft.storage.snapshot.file_store import FileSnapshotStore
 
@@ -42,7 +35,6 @@ LARGE_STATE_BYTES = 64 << 20  # bytes; for a smaller state, a pause costs caller
 C_PICKLER_MEMORY_FRACTION: Final = 0.7
 # Bytes that a save may always allocate, since a small state causes no memory pressure.
 MIN_MEMORY_BUDGET_BYTES: Final = 16 << 20
-_NEEDS_NODE_PROCESS: Final = b"retry"  # the result of a child whose fork may have kept the snapshot from loading
 
 
 class SnapshotNotSaved(Exception):
@@ -50,7 +42,7 @@ class SnapshotNotSaved(Exception):
 
 
 class RetryWithoutFork(SnapshotNotSaved):
-    """The child process saving a snapshot ran low on memory, deadlocked or could not load it. Retry without forking."""
+    """The child process saving a snapshot ran low on memory, died, hung or could not load it. Retry without forking."""
 
 
 class Snapshotter(Protocol):
@@ -106,10 +98,7 @@ class InlineSnapshotter:
 
 
 class ForkSnapshotter:
-    """Saves with a `StateReader`. Writing to the file counts as progress.
-
-    After a hang, the next snapshot does not fork: some states hang in every child, and the log must not grow forever.
-    """
+    """Saves with a `StateReader`. Writing to the file counts as progress."""
 
     def __init__(
         self,
@@ -145,10 +134,7 @@ class ForkSnapshotter:
 
         def in_child() -> bytes:
             check = None if trial is None else partial(load_in_child, trial, time.monotonic())
-            try:
-                with_deep_stack(lambda: target.save(meta, save, check))
-            except TrialInconclusive, EngineDetached:
-                return _NEEDS_NODE_PROCESS
+            with_deep_stack(lambda: target.save(meta, save, check))
             return b""
 
         def in_thread() -> bytes:
@@ -165,12 +151,8 @@ class ForkSnapshotter:
             result = self._reader.poll(progress=written)
         except ChildFailed as error:
             self._cancel(worker)
-            self._reader.skips_next_fork |= isinstance(error, WorkHung)
             failure = RetryWithoutFork if isinstance(error, ForkUnsuitable) else SnapshotNotSaved
             raise failure(snapshot_not_saved_error(self._meta, str(error))) from error
-        if result == _NEEDS_NODE_PROCESS:
-            self._reader.skips_next_fork = True
-            raise RetryWithoutFork(snapshot_not_saved_error(self._meta, "a forked process could not load it"))
         return None if result is None else self._meta
 
     def close(self) -> None:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, BinaryIO
 
 from rayraft.machine.protocol import StateMachine
 from rayraft.machine.snapshots import StateNotPreserved
-from rayraft.replica.memory.forked import MAX_RESULT_BYTES, POLL_SECONDS, ChildFailed, fork
+from rayraft.replica.memory.forked import MAX_RESULT_BYTES, POLL_SECONDS, ChildFailed, ForkUnsuitable, fork
 from rayraft.replica.memory.headroom import format_megabytes, headroom, heap_bytes
 from rayraft.storage.snapshot.file_format import HEADER_BYTES
 
@@ -42,17 +42,13 @@ _STATE_ERRORS = (
 )
 
 
-class TrialInconclusive(Exception):
-    """A trial in a forked child has failed, possibly because of the fork."""
-
-
 def trial_for(machine: StateMachine) -> TrialLoad | None:
     """Return None for a built-in class, which keeps users' values pickled, so that its snapshots always load."""
     return machine.trial_load if machine.queries.has_user_class else None
 
 
 def load_in_child(trial: TrialLoad, save_began_at: float, path: Path) -> None:
-    """Load the snapshot file at ``path`` in a child process. Raise StateNotPreserved or TrialInconclusive."""
+    """Load the snapshot file at ``path`` in a child process. Raise StateNotPreserved or ForkUnsuitable."""
 
     def load() -> bytes:
         with path.open("rb") as file:
@@ -70,7 +66,7 @@ def load_in_child(trial: TrialLoad, save_began_at: float, path: Path) -> None:
         child = fork(load, background=False)
         problem = child.wait(seconds)
     except (ChildFailed, OSError) as error:
-        raise TrialInconclusive(str(error)) from error
+        raise ForkUnsuitable(str(error)) from error
     if problem:
         raise StateNotPreserved(problem.decode(errors="replace"))
 

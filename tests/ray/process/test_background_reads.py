@@ -1,6 +1,8 @@
 """Every operation that reads the whole state of a node handles a failed fork or child by the same rules."""
 
+import os
 import signal
+import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -9,6 +11,9 @@ import msgspec
 import pytest
 
 from rayraft.errors import QueryAborted, StorageError
+from rayraft.machine.calls import decode_results, encode_call, unwrap_result
+from rayraft.machine.sharding.routes import PEEK_QUERY
+from rayraft.machine.wire.requests import encode_queries, pack_calls
 from rayraft.ray.process.service import NodeService
 from rayraft.replica import Replica
 from rayraft.replica.faults.divergence import Verdict
@@ -19,6 +24,12 @@ from tests.support import until
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 Read = Callable[[NodeService], bool]  # runs the operation once, and returns whether it succeeded
+
+LOSSES: dict[str, Callable[[], Any]] = {
+    "death": lambda: os.kill(os.getpid(), signal.SIGTERM),
+    "deadlock": lambda: threading.Event().wait(),
+    "stop": lambda: os.kill(os.getpid(), signal.SIGSTOP),
+}
 
 
 class Attempts:
@@ -45,11 +56,11 @@ class Attempts:
         self.made.append("fork")
         if self.fault == "refused":
             raise OSError("cannot allocate memory")
-        self.children.append(forked.fork((lambda: signal.pause() or b"") if self.fault else work, **options))
+        self.children.append(forked.fork(LOSSES.get(self.fault, signal.pause) if self.fault else work, **options))
         return self.children[-1]
 
     def monotonic(self) -> float:
-        self._now += 1e9 if self.fault == "hang" else 0.0
+        self._now += 1e9 if self.fault == "hang" and "pause" not in self.made else 0.0
         return self._now
 
     def run(self, read: Read, node: NodeService, fault: str = "") -> tuple[bool, list[str]]:
@@ -166,7 +177,30 @@ def test_a_query_that_exhausts_memory_is_not_retried_in_the_node(node: NodeServi
 def test_forked_child_that_hangs_while_reading_the_state_is_killed(
     read: Read, node: NodeService, attempts: Attempts
 ) -> None:
-    assert attempts.run(read, node, "hang") == (False, ["fork"])
+    # The state has moved on since a periodic digest began, so only the next one can take its place.
+    expected = (False, ["fork"]) if read is periodic_digest else (True, ["fork", "pause"])
+    assert attempts.run(read, node, "hang") == expected
     until(lambda: all(child.has_ended() for child in attempts.children))
-    assert attempts.run(read, node) == (True, ["pause" if read is snapshot else "fork"])
-    assert attempts.run(read, node) == (True, ["fork"])
+    for _ in range(2):
+        assert attempts.run(read, node) == (True, ["pause"])
+
+
+@pytest.mark.skipif(not Path("/proc/self/wchan").exists(), reason="needs Linux")
+@pytest.mark.parametrize("fault", LOSSES)
+@pytest.mark.parametrize("read", [snapshot, backup, requested_digest, slow_query])
+def test_node_does_the_work_of_a_lost_child_and_never_forks_again(
+    read: Read, fault: str, node: NodeService, attempts: Attempts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(forked, "STALL_SECONDS", 0.05)
+    assert attempts.run(read, node, fault) == (True, ["fork", "pause"])
+    for later in READS:
+        assert attempts.run(later, node) == (True, ["pause"])
+
+
+def test_every_peek_runs_in_a_child(node: NodeService, attempts: Attempts) -> None:
+    def peek(node: NodeService) -> bool:
+        reply = node.query(encode_queries(pack_calls([encode_call(PEEK_QUERY, (lambda _: os.getpid(),), {})])))
+        return bool(unwrap_result(decode_results(reply[1:])[0]) == (attempts.children[-1].pid,))
+
+    for _ in range(2):
+        assert attempts.run(peek, node) == (True, ["fork"])

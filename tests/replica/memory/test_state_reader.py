@@ -8,7 +8,9 @@ import signal
 import sys
 import tempfile
 import threading
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -25,7 +27,6 @@ from rayraft.replica.memory.state_reader import (
     HANG_TIMEOUT_SECONDS,
     InlineReader,
     StateReader,
-    WorkHung,
 )
 from tests.replica.support import Clock, no_pause
 from tests.storage.support import join_threads, open_files
@@ -122,7 +123,7 @@ def test_timeout_for_a_hung_child_grows_with_state_size_unless_the_child_reports
     clock.now = timeouts * (MAX_LOCK_WAIT_SECONDS + HANG_TIMEOUT_SECONDS)
     assert forking.poll(progress) is None
     clock.now += 1
-    with pytest.raises(WorkHung):
+    with pytest.raises(forked.ChildLost, match="hung"):
         forking.poll(progress)
     join_threads("rayraft-reap")
     with pytest.raises(ProcessLookupError):
@@ -135,7 +136,7 @@ def test_node_stays_paused_until_a_timed_out_state_reader_thread_actually_ends(
     gate, paused_for = threading.Event(), list[StateReaderThread]()
     forking.start_thread(lambda: bytes(gate.wait(60)), paused_for.append)
     clock.now = 1e9
-    with pytest.raises(WorkHung):
+    with pytest.raises(ChildFailed, match="hung"):
         forking.poll()
     assert not forking.busy
     assert not paused_for[0].has_ended()
@@ -229,7 +230,7 @@ def test_urgent_work_skips_the_lock_of_the_machine_unless_memory_is_tight(
     forks: list[bool] = []
     monkeypatch.setattr(state_reader, "headroom", lambda: free)
     monkeypatch.setattr(state_reader, "has_memory_to_fork", lambda _: True)
-    monkeypatch.setattr(state_reader, "fork", lambda *_, keep, background: forks.append(background))
+    monkeypatch.setattr(state_reader, "fork", lambda *_, keep, background, may_exit: forks.append(background))
     StateReader(is_urgent=lambda: is_urgent).start(bytes, no_pause)
     assert forks == [waits]
 
@@ -243,6 +244,21 @@ def test_deadlocked_child_fails_and_the_next_work_does_not_fork(
     with pytest.raises(forked.ForkUnsuitable, match="waited for a thread"):
         until(forking.poll)
     assert forking.would_pause()
+
+
+@pytest.mark.skipif(not Path("/proc/self/wchan").exists(), reason="needs Linux")
+@pytest.mark.parametrize(
+    "wait",
+    [time.sleep, threading.Event().wait, lambda seconds: ThreadPoolExecutor().submit(time.sleep, seconds).result()],
+    ids=["sleep", "lock with a timeout", "own thread"],
+)
+def test_child_whose_wait_will_end_is_not_deadlocked(
+    wait: Callable[[float], object], forking: StateReader, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(forked, "STALL_SECONDS", 0.1)
+    assert forking.try_fork(lambda: repr(wait(0.5)).encode(), background=False)
+    assert until(forking.poll) in (b"None", b"False")
+    assert not forking.would_pause()
 
 
 @pytest.mark.skipif(not Path("/proc/self/wchan").exists(), reason="needs Linux")

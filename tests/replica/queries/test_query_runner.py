@@ -28,6 +28,7 @@ from rayraft.machine.wire.chunks import (
 from rayraft.machine.wire.requests import Status, encode_queries, pack_calls
 from rayraft.raft.types import NodeId
 from rayraft.replica import Replica
+from rayraft.replica.memory.forked import survives_fork
 from rayraft.replica.queries import query_runner
 from rayraft.replica.queries.spool import Spool
 from rayraft.util.buffers import Unjoined
@@ -275,6 +276,7 @@ def test_retried_query_runs_in_a_forked_child_so_a_crash_does_not_kill_the_node(
         with pytest.raises(rayraft.QueryAborted, match="process exited"):
             unwrap_result(result)
         assert reports.all() == [[0]]
+        assert survives_fork(), "so the next such query cannot crash the node either"
 
 
 def test_forked_query_is_killed_when_its_client_stops_fetching(tmp_path: Path) -> None:

@@ -218,11 +218,18 @@ def test_endless_query_restarts_only_its_node_and_the_group_keeps_serving(
     assert result_of(quote_on(group.elect())) == (1, 1)
 
 
-def test_an_endless_query_that_cannot_be_forked_is_not_retried() -> None:
+def test_slow_query_that_cannot_be_forked_finishes_on_a_follower() -> None:
+    stalled = Stalled(can_fork=False)
+    stalled.run(lambda: stalled.keep_fetching(pausing.MAX_QUERY_PAUSE_SECONDS + 2))
+    assert result_of(stalled.fetch()) == (7, 0)
+
+
+def test_an_endless_query_that_cannot_be_forked_is_not_retried(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(query_runner, "MAX_FOLLOWER_STALL_SECONDS", 15.0)
     stalled = Stalled(can_fork=False)
 
     def meanwhile() -> None:
-        stalled.keep_fetching(pausing.MAX_QUERY_PAUSE_SECONDS - 0.5)
+        stalled.keep_fetching(query_runner.MAX_FOLLOWER_STALL_SECONDS - 0.5)
         answers = stalled.fetch()
         with pytest.raises(rayraft.QueryAborted, match="the node restarts"):
             stalled.group.rest(1.0)

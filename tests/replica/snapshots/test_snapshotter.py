@@ -21,6 +21,7 @@ from rayraft.replica.memory.pausing import StateReaderThread
 from rayraft.replica.snapshots.snapshotter import (
     ForkSnapshotter,
     InlineSnapshotter,
+    RetryWithoutFork,
     SaveStateCallback,
     SnapshotNotSaved,
     Snapshotter,
@@ -134,16 +135,16 @@ def test_huge_error_message_from_the_child_is_still_reported(forking: ForkSnapsh
         outcome(forking)
 
 
-def test_killed_child_fails_the_snapshot_and_the_retry_forks_again(
+def test_snapshot_of_a_killed_child_is_retried_without_a_fork(
     store: FileSnapshotStore, forking: ForkSnapshotter
 ) -> None:
     forking.begin(META, lambda stream: signal.pause(), no_pause)
     assert forking.poll() is None
     os.kill(child_of(forking).pid, signal.SIGKILL)
-    with pytest.raises(SnapshotNotSaved, match="killed"):
+    with pytest.raises(RetryWithoutFork, match="killed"):
         outcome(forking)
-    forking.begin(META, writes(b"state"), no_pause)
-    assert outcome(forking) == META
+    forking.begin(META, writes(b"state"), StateReaderThread.join)
+    assert forking.poll() == META
 
 
 @pytest.fixture
@@ -192,7 +193,7 @@ def test_waiting_for_the_machine_wide_fork_lock_does_not_count_as_a_hang(
     assert outcome(forking) == META
 
 
-def test_after_a_forked_child_hangs_only_the_next_snapshot_is_saved_without_forking(
+def test_after_a_forked_child_hangs_all_snapshots_are_saved_without_forking(
     store: FileSnapshotStore, forking: ForkSnapshotter, clock: Clock, tmp_path: Path
 ) -> None:
     def hang(stream: BinaryIO) -> None:
@@ -210,8 +211,8 @@ def test_after_a_forked_child_hangs_only_the_next_snapshot_is_saved_without_fork
     assert forking.would_pause_long()
     forking.begin(META, writes(b"state"), StateReaderThread.join)
     assert forking.poll() == META
-    forking.begin(SnapshotMeta(8, 2), writes(b"newer"), no_pause)
-    assert outcome(forking) == SnapshotMeta(8, 2)
+    forking.begin(SnapshotMeta(8, 2), writes(b"newer"), StateReaderThread.join)
+    assert forking.poll() == SnapshotMeta(8, 2)
 
 
 def test_snapshot_that_deadlocked_in_a_forked_child_succeeds_on_retry_in_the_parent(
