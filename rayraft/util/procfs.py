@@ -30,21 +30,21 @@ def sleep_mark(thread: int) -> str:
     return ""
 
 
-def deadlock_mark(pid: int, ignored_thread: str) -> str:
+def deadlock_mark(pid: int, watcher_name: str) -> str:
     """Return text that changes when a thread of a process wakes up, or "" if one may still wake up by itself."""
     with suppress(OSError):
         if read_stat(pid).state == "T":
             return "stopped"
-        tasks = Path(f"/proc/{pid}/task").iterdir()
-        threads = [int(task.name) for task in tasks if (task / "comm").read_bytes().strip() != ignored_thread.encode()]
-        marks = [sleep_mark(thread) for thread in threads]
-        if all("futex" in mark for mark in marks) and not any(map(_has_futex_timeout, threads)):
-            return "".join(marks)
+        marks = {task: sleep_mark(int(task.name)) for task in Path(f"/proc/{pid}/task").iterdir()}
+        # A watcher only has to be asleep. While it waits for a CPU, it may hold a lock that a worker needs.
+        workers = [task for task in marks if (task / "comm").read_bytes().strip() != watcher_name.encode()]
+        if all(marks.values()) and all("futex" in marks[task] and not _has_timeout(task) for task in workers):
+            return "".join(marks[task] for task in workers)
     return ""
 
 
-def _has_futex_timeout(thread: int) -> bool:
+def _has_timeout(task: Path) -> bool:
     with suppress(OSError, ValueError):  # some containers hide the system call
-        _number, _address, _operation, _value, timeout, *_ = Path(f"/proc/{thread}/syscall").read_text().split()
+        _number, _address, _operation, _value, timeout, *_ = (task / "syscall").read_text().split()
         return int(timeout, 16) != 0
     return False
