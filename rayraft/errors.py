@@ -28,10 +28,10 @@ class Overloaded(RayraftError):
 
 
 class SessionExpired(RayraftError):
-    """The client's session expired, so it is unknown whether the command was applied.
+    """The client's session expired, so it is unknown whether the command was applied, or else its result was dropped.
 
     Resending the command might apply it twice. Commands that were definitely not applied are resent automatically and
-    do not raise this error.
+    do not raise this error. Only a client that was silent for a minute loses a result, and the message then says so.
     """
 
 

@@ -4,14 +4,21 @@ The session table is replicated state: it is the same on every replica at a give
 """
 
 import hashlib
+from collections import deque
 from heapq import heapify, heappop, heappush, heapreplace
 
 import msgspec
 
-from rayraft.machine.wire.requests import WRONG_SHARD_REPLY, RequestHeader, Status, reply
+from rayraft.machine.wire.requests import KEPT_REPLY_RULES, WRONG_SHARD_REPLY, RequestHeader, Status, reply
 
 DEFAULT_TTL_MS = 3_600_000  # part of the protocol, so it must never be a per-replica setting
 _NOT_SAVED = -1  # in place of a field that an older version did not save
+SWEEP_INTERVAL_MS, SILENT_INTERVALS = 20_000, 3  # see invariant 2 of `SessionTable`
+DROPPED_REPLY = reply(
+    Status.SESSION_EXPIRED,
+    b"this command was applied, but its result is lost: the group had no new command from this client for over a "
+    b"minute, and dropped the largest results of silent clients to free memory. Read the state instead of repeating it",
+)
 
 
 class Session(msgspec.Struct, array_like=True):
@@ -48,8 +55,9 @@ class SessionTable:
     1. A request is applied only if its number follows the last one applied in its session, so exactly once and in
        order.
     2. Replies that the client has not confirmed are cached, so a retry gets the original reply. If the cache exceeds
-       ``max_reply_bytes``, the least recently used sessions lose their replies, but the most recently used one never
-       does.
+       ``max_reply_bytes``, a *sweep* drops the largest replies of sessions that were silent for `SILENT_INTERVALS`
+       intervals between sweeps. Only an entry starts a sweep, so an outage of any length counts as one interval. The
+       other sessions keep everything: their clients limit what they have in flight (`CallLane`).
     3. There are at most ``max_sessions`` sessions, and the least recently used is evicted first. Recency comes from the
        log, never from a local clock, so every replica evicts the same session.
     4. A session that is idle for longer than its TTL expires. Both the time in ms (``time``) and the TTL also come from
@@ -61,8 +69,8 @@ class SessionTable:
         "_expiry_heap",
         "_max_reply_bytes",
         "_max_sessions",
-        "_reply_sizes",
         "_sessions",
+        "_sweep_times",
         "_total_reply_bytes",
         "hashes_linearly",
         "rules",
@@ -72,9 +80,8 @@ class SessionTable:
     def __init__(self, max_sessions: int = 10_000, max_reply_bytes: int = 64 << 20) -> None:
         self._max_sessions = max_sessions
         self._max_reply_bytes = max_reply_bytes
-        # Session -> size of its cached replies, if any; least recently used first.
-        self._reply_sizes: dict[int, int] = {}
         self._total_reply_bytes = 0
+        self._sweep_times = deque([0], maxlen=SILENT_INTERVALS + 1)  # not saved: a restarted node keeps replies longer
         self._sessions: dict[int, Session] = {}
         self._expiry_heap: list[tuple[int, int]] = []  # a heap of (time, session)
         # The version of command behavior (`CommandBatch.rules`) in the last entry. It is kept here to be saved with
@@ -99,6 +106,24 @@ class SessionTable:
             else:  # it has expired, or is already closed
                 heappop(self._expiry_heap)
                 self.close(session)
+        if self.time >= self._sweep_times[-1] + SWEEP_INTERVAL_MS:
+            self._sweep_times.append(self.time)
+            if self._total_reply_bytes > self._max_reply_bytes and self.rules >= KEPT_REPLY_RULES:
+                self._sweep()
+
+    def _sweep(self) -> None:
+        """Drop the largest replies of silent sessions until the cache fits."""
+        candidates = [
+            (len(answer), session, number)
+            for session, known in self._sessions.items()
+            if known.last_used < self._sweep_times[0]
+            for number, answer in known.replies.items()
+        ]
+        for size, session, number in sorted(candidates, reverse=True):
+            if self._total_reply_bytes <= self._max_reply_bytes:
+                break
+            del self._sessions[session].replies[number]
+            self._total_reply_bytes -= size
 
     def open(self, session: int, ttl: int = 0) -> None:
         """Open a session with a new ID (`session_id`).
@@ -116,8 +141,9 @@ class SessionTable:
 
     def close(self, session: int) -> bool:
         """Remove a session and return whether it existed. Its stale heap entry is harmless."""
-        self._total_reply_bytes -= self._reply_sizes.pop(session, 0)
-        return self._sessions.pop(session, None) is not None
+        if (known := self._sessions.pop(session, None)) is not None:
+            self._total_reply_bytes -= _reply_bytes(known)
+        return known is not None
 
     def close_all(self) -> None:
         for session in list(self._sessions):
@@ -141,9 +167,11 @@ class SessionTable:
         if header.number > known.last_applied_request:
             return reply(Status.OUT_OF_ORDER)
         cached = known.replies.get(header.number)
-        if not cached:  # it was evicted, or the client confirmed it and this is a late duplicate
-            return reply(Status.SESSION_EXPIRED)
-        return cached
+        if cached:
+            return cached
+        if header.number > known.last_reply_confirmed and self.rules >= KEPT_REPLY_RULES:
+            return DROPPED_REPLY
+        return reply(Status.SESSION_EXPIRED)  # a late duplicate, or the reply was evicted
 
     def reject_wrong_shard(self, session: int) -> bytes:
         """Reject a request for another shard's keys, and all later requests in its session. Return the reply.
@@ -163,26 +191,26 @@ class SessionTable:
         session.last_reply_confirmed = max(session.last_reply_confirmed, header.last_reply_received)
 
         replies = session.replies  # in request order
-        added_bytes = len(answer)  # net of the dropped replies, so it may become negative
         while replies:
             oldest = next(iter(replies))
             if oldest > header.last_reply_received:
                 break
-            added_bytes -= len(replies.pop(oldest))
+            self._total_reply_bytes -= len(replies.pop(oldest))
         replies[header.number] = answer
-
-        previous_bytes = self._reply_sizes.pop(header.session, 0)  # popped, so that it moves to the end here too
-        self._reply_sizes[header.session] = previous_bytes + added_bytes
-        self._total_reply_bytes += added_bytes
+        self._total_reply_bytes += len(answer)
         if self._total_reply_bytes > self._max_reply_bytes:
             self._evict_replies()
 
     def _evict_replies(self) -> None:
-        """Evict the replies of the least recently used sessions until the cache fits, or only one session has any."""
-        while self._total_reply_bytes > self._max_reply_bytes and len(self._reply_sizes) > 1:
-            oldest = next(iter(self._reply_sizes))
-            self._total_reply_bytes -= self._reply_sizes.pop(oldest)
-            self._sessions[oldest].replies.clear()
+        """Under older rules, evict the least recently used replies until the cache fits, or one session has all."""
+        if self.rules >= KEPT_REPLY_RULES:
+            return
+        holders = [known for known in self._sessions.values() if known.replies]
+        for known in holders[:-1]:
+            if self._total_reply_bytes <= self._max_reply_bytes:
+                break
+            self._total_reply_bytes -= _reply_bytes(known)
+            known.replies.clear()
 
     def dump(
         self,
@@ -211,8 +239,7 @@ class SessionTable:
             if known.last_reply_confirmed == _NOT_SAVED:  # the replies that are no longer cached count as confirmed
                 first_cached = min(known.replies, default=known.last_applied_request + 1)
                 known.last_reply_confirmed = first_cached - 1
-        self._reply_sizes = {session: _reply_bytes(known) for session, known in dump.sessions if known.replies}
-        self._total_reply_bytes = sum(self._reply_sizes.values())
+        self._total_reply_bytes = sum(map(_reply_bytes, self._sessions.values()))
         self._evict_replies()
         self._rebuild_expiry_heap()
         return dump
@@ -237,30 +264,16 @@ class SessionTable:
     def check(self) -> None:
         """Raise AssertionError unless the invariants hold."""
         assert len(self._sessions) <= self._max_sessions, "3: the number of sessions is bounded"
-
-        sizes = {session: _reply_bytes(known) for session, known in self._sessions.items() if known.replies}
-        assert list(sizes.items()) == list(self._reply_sizes.items()), "2: reply sizes are tracked in order of use"
-        assert sum(sizes.values()) == self._total_reply_bytes, "2: the total reply size is accurate"
-        assert self._total_reply_bytes <= self._max_reply_bytes or len(sizes) == 1, "2: the reply cache is bounded"
+        assert sum(map(_reply_bytes, self._sessions.values())) == self._total_reply_bytes, "2: the total is accurate"
 
         heap_times = {session: time for time, session in self._expiry_heap}
         assert len(heap_times) == len(self._expiry_heap) <= 2 * self._max_sessions + 1, "4: one heap entry per session"
         for session, known in self._sessions.items():
             assert known.last_used <= self.time <= known.deadline, "4: no session outlives its TTL"
             assert heap_times[session] <= known.deadline, "4: no heap entry is later than its deadline"
-            _check_cached_replies(known)
-
-
-def _check_cached_replies(session: Session) -> None:
-    """Raise AssertionError unless the session caches exactly its unconfirmed replies, or none."""
-    confirmed = session.last_reply_confirmed
-    applied = session.last_applied_request
-    assert 0 <= confirmed <= applied, "2: only applied requests are confirmed"
-    cached = sorted(session.replies)
-    if cached:
-        assert cached[0] == confirmed + 1, "2: all unconfirmed replies or none are cached"
-        assert cached[-1] == applied, "2: the last reply is cached"
-        assert len(cached) == applied - confirmed, "2: no gaps"
+            confirmed, applied = known.last_reply_confirmed, known.last_applied_request
+            assert 0 <= confirmed <= applied, "2: only applied requests are confirmed"
+            assert all(confirmed < number <= applied for number in known.replies), "2: no confirmed reply is cached"
 
 
 def _reply_bytes(session: Session) -> int:

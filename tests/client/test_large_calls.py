@@ -1,5 +1,6 @@
 """Limits in bytes: on the results of pipelined commands, and on a call before it is copied."""
 
+import time
 import tracemalloc
 from collections.abc import Callable
 from types import SimpleNamespace
@@ -11,11 +12,13 @@ import rayraft
 from rayraft.client.client import Client
 from rayraft.client.config import ClientConfig
 from rayraft.client.handle import Handle
-from rayraft.client.requests import ordering
+from rayraft.client.requests import ordering, sender
 from rayraft.client.results import unlogged
 from rayraft.machine.calls import encode_call, encode_results
-from rayraft.machine.wire.requests import Status, reply
-from tests.client.support import WAIT_TIMEOUT, Scenario, Store, access_to, scenario_in_session
+from rayraft.machine.sessions import DROPPED_REPLY
+from rayraft.machine.wire.requests import CLOSE_SESSION, Status, reply
+from rayraft.util.buffers import LARGE_BYTES
+from tests.client.support import SESSION, WAIT_TIMEOUT, Scenario, Store, access_to, scenario_in_session
 
 LARGE = bytes(32 << 10)
 SMALL_LIMITS = {"packet_bytes": 1_000, "request_bytes": 3_000, "max_open_bytes": 200_000}
@@ -48,12 +51,62 @@ def test_small_results_share_requests_after_the_first_reply() -> None:
         assert len(pipeline(s, ["small"] * 500)) <= 2
 
 
-def test_expected_results_in_flight_stay_near_the_limit() -> None:
-    with scenario_in_session(**{**SMALL_LIMITS, "max_open_bytes": 2 * len(LARGE)}) as s:
+def test_expected_results_in_flight_stay_within_the_limit() -> None:
+    with scenario_in_session(**{**SMALL_LIMITS, "max_open_bytes": 5 * len(LARGE) // 2}) as s:
         pipeline(s, ["large"])
         for _ in range(50):
             unlogged(s.client.send(encode_call("large", (0,), {}), 1, None, None, "large"))
-        assert len(s.client.backlog.commands.in_flight()) <= 3
+        assert len(s.client.backlog.commands.in_flight()) == 2
+
+
+def test_method_without_a_reply_yet_has_one_call_in_flight() -> None:
+    with scenario_in_session() as s:
+        for _ in range(50):
+            unlogged(s.client.send(encode_call("new", (0,), {}), 1, None, None, "new"))
+        assert [len(packet.calls) for packet in s.client.backlog.commands.in_flight()] == [1]
+
+
+def receive_large_reply(s: Scenario) -> None:
+    made = s.note("large")
+    s.next().done(reply(Status.OK, encode_results([bytes(LARGE_BYTES)])))
+    assert len(made.result()) == LARGE_BYTES
+
+
+def test_idle_client_ends_its_session_after_a_large_reply(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sender, "RELEASE_AFTER_SECONDS", 0.01)
+    with scenario_in_session() as s:
+        receive_large_reply(s)
+        assert s.next().header == (SESSION, CLOSE_SESSION, 0)
+        made = s.note("next")
+        s.open_session(SESSION + 1)
+        request = s.next()
+        assert request.header == (SESSION + 1, 1, 0)
+        request.ok()
+        assert made.result() == "next"
+
+
+@pytest.mark.parametrize("has_waiters", [False, True])
+def test_session_in_use_outlasts_a_large_reply(has_waiters: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sender, "RELEASE_AFTER_SECONDS", WAIT_TIMEOUT)
+    with scenario_in_session() as s:
+        receive_large_reply(s)
+        if not has_waiters:
+            unlogged(s.note("in flight"))
+        later = time.monotonic() + WAIT_TIMEOUT
+        with s.client.lock:
+            assert s.client.sender.release_replies(later, has_waiters=has_waiters) == later + WAIT_TIMEOUT
+        assert s.client.session.id == SESSION
+
+
+def test_dropped_reply_fails_only_its_own_request_and_says_why() -> None:
+    with scenario_in_session(window=2) as s:
+        lost, kept = s.note("lost"), s.note("kept")
+        s.next().done(DROPPED_REPLY)
+        with pytest.raises(rayraft.SessionExpired, match="was applied, but its result is lost"):
+            lost.result()
+        s.next().ok()
+        assert kept.result() == "kept"
+        assert s.client.session.id == SESSION
 
 
 def test_query_follows_all_of_many_commands_that_have_a_packet_each() -> None:

@@ -57,10 +57,20 @@ def the_wrong_session_expires(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SessionTable, "cache_reply", keep_place)
 
 
+def live_clients_lose_replies(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(sessions, "SILENT_INTERVALS", 1)
+
+
+def silent_clients_keep_replies(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(SessionTable, "_sweep", lambda self: None)
+
+
 @pytest.mark.parametrize(
     "plant",
     [
         known.retry_applied_twice,
+        live_clients_lose_replies,
+        silent_clients_keep_replies,
         numbers_may_overtake,
         replies_dropped_too_early,
         the_wrong_session_expires,

@@ -1,21 +1,23 @@
 """Exactly once: the session table is compared with a plain model of each client's requests and answers."""
 
+import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from rayraft.machine.sessions import DEFAULT_TTL_MS, SessionTable
-from rayraft.machine.wire.requests import RequestHeader, Status, reply
+from rayraft.machine.sessions import DEFAULT_TTL_MS, DROPPED_REPLY, SWEEP_INTERVAL_MS, SessionTable
+from rayraft.machine.wire.requests import KEPT_REPLY_RULES, RequestHeader, Status, reply
 from tests.seeded import check_model
 from tests.soak import Seeds
 
 EXPIRED = reply(Status.SESSION_EXPIRED)
 OUT_OF_ORDER = reply(Status.OUT_OF_ORDER)
 MAX_SESSIONS = 3
-MAX_REPLY_BYTES = 24  # six replies
+MAX_REPLY_BYTES = 12  # about two replies
+MINUTE_MS = 60_000
 
 
 def ok(session: int, number: int) -> bytes:
-    return reply(Status.OK, b"%d.%d" % (session, number))
+    return reply(Status.OK, b"%d.%d" % (session, number) + bytes((session + number) % 3))
 
 
 def apply(table: SessionTable, session: int, number: int, answered: int = 0) -> bytes:
@@ -176,7 +178,51 @@ def test_closed_session_is_removed_and_rejects_requests() -> None:
     assert len(table) == 0
 
 
-def test_reply_cache_over_its_byte_limit_evicts_the_longest_idle_session() -> None:
+def table_with_replies(*sizes: int, rules: int = KEPT_REPLY_RULES) -> SessionTable:
+    """Return a table with the default limits, in which sessions 1, 2, … each have one reply of the given size."""
+    table = SessionTable()
+    table.rules = rules
+    table.advance_time(MINUTE_MS)
+    answers = {size: bytes(size) for size in sizes}
+    for session, size in enumerate(sizes, 1):
+        table.open(session)
+        table.cache_reply(RequestHeader(session, 1, 0), answers[size])
+    return table
+
+
+def sessions_without_reply(table: SessionTable) -> list[int]:
+    table.check()
+    answers = [table.reply_without_applying(RequestHeader(session, 1, 0)) for session in range(1, len(table) + 1)]
+    return [session for session, answer in enumerate(answers, 1) if answer in (EXPIRED, DROPPED_REPLY)]
+
+
+@pytest.mark.parametrize("size", [5_000_000, 50_000_000])
+def test_twenty_clients_keep_large_replies_through_an_outage_of_any_length(size: int) -> None:
+    table = table_with_replies(*[size] * 20)
+    table.advance_time(table.time + 30 * MINUTE_MS)
+    for _ in range(30):  # the group serves again, and the clients have this many seconds to resend
+        table.advance_time(table.time + 1000)
+    assert sessions_without_reply(table) == []
+
+
+def test_silent_clients_lose_their_largest_replies_until_the_cache_fits() -> None:
+    table = table_with_replies(10, 20 << 20, 40 << 20, 30 << 20, 35 << 20)
+    for _ in range(60):
+        table.advance_time(table.time + 1000)
+    assert sessions_without_reply(table) == []
+    table.advance_time(table.time + SWEEP_INTERVAL_MS)
+    assert sessions_without_reply(table) == [3, 5]
+    assert table.reply_without_applying(RequestHeader(3, 1, 0)) == DROPPED_REPLY
+    assert apply(table, 3, 2) == ok(3, 2)
+
+
+def test_older_rules_evict_replies_at_once_and_by_age() -> None:
+    table = table_with_replies(10, 20 << 20, 40 << 20, 30 << 20, rules=KEPT_REPLY_RULES - 1)
+    assert sessions_without_reply(table) == [1, 2, 3]
+    assert table.reply_without_applying(RequestHeader(1, 1, 0)) == EXPIRED
+
+
+def test_older_rules_keep_an_evicted_session_and_the_latest_reply() -> None:
     """Their sessions stay. Only a retry that comes very late finds no answer."""
     table = SessionTable(max_reply_bytes=10)
     for session in (1, 2, 3):
@@ -214,13 +260,22 @@ class SessionTableModel(RuleBasedStateMachine):
         self.time = 0
         self.deadline: dict[int, int] = {}
         self.ttl: dict[int, int] = {}
+        self.keeps_live_replies = False
+        self.sweeps = [0]
 
-    @initialize()
-    def the_first_client_opens_a_session(self) -> None:
+    @initialize(rules=st.sampled_from((KEPT_REPLY_RULES, KEPT_REPLY_RULES - 1)))
+    def the_first_client_opens_a_session(self, rules: int) -> None:
+        self.table.rules = rules
+        self.keeps_live_replies = rules == KEPT_REPLY_RULES
         self.a_client_opens_a_session()
 
-    @rule(ttl=st.sampled_from((4, 1000)))
-    def a_client_opens_a_session(self, ttl: int = 1000) -> None:
+    @rule()
+    def the_group_is_upgraded(self) -> None:
+        self.table.rules = KEPT_REPLY_RULES
+        self.keeps_live_replies = True
+
+    @rule(ttl=st.sampled_from((4, DEFAULT_TTL_MS)))
+    def a_client_opens_a_session(self, ttl: int = DEFAULT_TTL_MS) -> None:
         session = len(self.applied) + 1
         self.table.open(session, ttl)
         self.ttl[session], self.deadline[session] = ttl, self.time + ttl
@@ -229,7 +284,16 @@ class SessionTableModel(RuleBasedStateMachine):
 
     @rule(data=st.data(), number=st.integers(0, 6), confirms=st.integers(0, 6))
     def a_request_is_applied(self, data: st.DataObject, number: int, confirms: int) -> None:
-        session = data.draw(st.sampled_from(sorted(self.applied)))
+        self._send(data.draw(st.sampled_from(sorted(self.applied))), number, confirms)
+
+    @precondition(lambda self: self.alive)
+    @rule(data=st.data(), count=st.integers(1, 4))
+    def a_client_sends_requests_without_waiting(self, data: st.DataObject, count: int) -> None:
+        session = data.draw(st.sampled_from(self.alive))
+        for _ in range(count):
+            self._send(session, len(self.applied[session]) + 1, confirms=0)
+
+    def _send(self, session: int, number: int, confirms: int) -> None:
         applied = self.applied[session]
         confirms = min(confirms, len(applied), number)
         answer = apply(self.table, session, number, confirms)
@@ -243,17 +307,32 @@ class SessionTableModel(RuleBasedStateMachine):
             self.alive.append(session)
             self.deadline[session] = self.time + self.ttl[session]
             self.kept[session] = [kept for kept in self.kept[session] if kept > confirms] + [number]
-            self._drop_replies()
+            if not self.keeps_live_replies:
+                self._drop_oldest_replies()
         elif number > len(applied):
             assert answer == OUT_OF_ORDER
+        elif number in self.kept[session]:
+            assert answer == ok(session, number)
         else:
-            assert answer == (ok(session, number) if number in self.kept[session] else EXPIRED)
+            is_awaited = self.keeps_live_replies and number > self.confirmed[session]
+            assert answer == (DROPPED_REPLY if is_awaited else EXPIRED)
 
-    def _drop_replies(self) -> None:
+    def _is_over_limit(self) -> bool:
+        return sum(len(ok(one, number)) for one in self.alive for number in self.kept[one]) > MAX_REPLY_BYTES
+
+    def _drop_oldest_replies(self) -> None:
         for session in self.alive[:-1]:
-            kept = [(one, number) for one in self.alive for number in self.kept[one]]
-            if sum(len(ok(*key)) for key in kept) > MAX_REPLY_BYTES:
+            if self._is_over_limit():
                 self.kept[session] = []
+
+    def _drop_largest_silent_replies(self) -> None:
+        last_used = {one: self.deadline[one] - self.ttl[one] for one in self.alive}
+        silent = [one for one in self.alive if sum(sweep > last_used[one] for sweep in self.sweeps) > 3]
+        replies = sorted((len(ok(one, number)), one, number) for one in silent for number in self.kept[one])
+        while replies and self._is_over_limit():
+            _, session, number = replies.pop()
+            assert self.time - last_used[session] > MINUTE_MS
+            self.kept[session].remove(number)
 
     @precondition(lambda self: self.alive)
     @rule(data=st.data())
@@ -274,6 +353,15 @@ class SessionTableModel(RuleBasedStateMachine):
         self.table.advance_time(self.time + step)
         self.time = max(self.time, self.time + step)
         self.alive = [session for session in self.alive if self.deadline[session] >= self.time]
+        if self.time >= self.sweeps[-1] + SWEEP_INTERVAL_MS:
+            self.sweeps.append(self.time)
+            if self.keeps_live_replies:
+                self._drop_largest_silent_replies()
+
+    @rule(steps=st.lists(st.sampled_from((SWEEP_INTERVAL_MS // 2, SWEEP_INTERVAL_MS, 10 * MINUTE_MS)), min_size=2))
+    def entries_are_logged_far_apart(self, steps: list[int]) -> None:
+        for step in steps:
+            self.the_clock_of_the_log_goes_on(step)
 
     @rule()
     def a_replica_starts_from_a_snapshot(self) -> None:
@@ -281,6 +369,7 @@ class SessionTableModel(RuleBasedStateMachine):
         other.load(self.table.dump())
         assert other.digest() == self.table.digest()
         self.table = other
+        self.sweeps = [0]
 
     @invariant()
     def each_number_was_applied_once_and_in_order(self) -> None:
@@ -288,6 +377,12 @@ class SessionTableModel(RuleBasedStateMachine):
         for session, applied in self.applied.items():
             expected = len(applied) if session in self.alive else None
             assert self.table.last_applied_request(session) == expected
+
+    @invariant()
+    def exactly_the_expected_replies_are_kept(self) -> None:
+        for session in self.alive:
+            answers = {number: apply(self.table, session, number) for number in self.applied[session]}
+            assert [number for number, answer in answers.items() if answer == ok(session, number)] == self.kept[session]
 
 
 def test_session_table_matches_its_model(seeds: Seeds) -> None:

@@ -135,8 +135,9 @@ class CallLane:
        ``queued_packets``.
     2. At most `MAX_REQUESTS_IN_FLIGHT` requests are in flight, whatever the configured window.
     3. A packet in ``held_commands`` keeps its place in the lane, so it also holds up the later ones.
-    4. The limits on packets and requests count each call with the result that its method is expected to return. A
-       node holds all results of a request at once, so a method counts as filling a packet until it has had a reply.
+    4. The limits on packets and requests count each call with the result that its method is expected to return. Every
+       node keeps the results of the commands in flight, so they stay within `ClientConfig.max_open_bytes`, unless one
+       packet exceeds it. A method counts as filling that limit until it has had a reply.
     5. No request follows one with streamed queries until that has its reply, because the group may apply only a part.
     """
 
@@ -248,11 +249,17 @@ class CallLane:
             return []
         packets: list[Packet] = []
         size = 0
+        results = self._discount * sum(sent.round_trip_bytes - len(sent.data) for sent in self.sent_requests.values())
         for packet in self.queued_packets:
             if packet in held:
                 break
-            size += self.round_trip_bytes(packet, config)
+            round_trip_bytes = self.round_trip_bytes(packet, config)
+            size += round_trip_bytes
             if packets and size > config.request_bytes:
+                break
+            if self.reads is None:  # invariant 4; queries may pass the limit by one request
+                results += (round_trip_bytes - packet.size) * self._discount
+            if results > config.max_open_bytes and (packets or self.sent_requests):
                 break
             packets.append(packet)
         return packets
@@ -260,8 +267,7 @@ class CallLane:
     def _is_window_full(self, config: ClientConfig) -> bool:
         if any(sent.has_streamed_queries for sent in self.sent_requests.values()):  # invariant 5
             return True
-        results = sum(sent.round_trip_bytes - len(sent.data) for sent in self.sent_requests.values())
-        if len(self.sent_requests) >= MAX_REQUESTS_IN_FLIGHT or results * self._discount > config.max_open_bytes:
+        if len(self.sent_requests) >= MAX_REQUESTS_IN_FLIGHT:
             return True
         if len(self.sent_requests) < config.max_window:
             return False
@@ -291,7 +297,7 @@ class CallLane:
         """Return the size of a packet's calls and of their expected results."""
         size = packet.size
         for method, count in packet.call_counts.items():
-            size += count * self.result_bytes.get(method, config.packet_bytes)
+            size += count * self.result_bytes.get(method, config.max_open_bytes // self._discount)
         return size
 
     def record_reply_size(self, packets: list[Packet], size: int) -> None:

@@ -17,6 +17,7 @@ SESSION_EXPIRED_MESSAGE = (
     "retried because it could be applied twice. Read the state to check whether it took effect"
 )
 OPEN_SESSION_REQUEST_NUMBER = -1  # the key in `CallLane.sent_requests` of the request that opens the session
+RELEASE_AFTER_SECONDS = 1.0  # how long a client waits for its next command to confirm a large reply
 
 
 class ClientSession:
@@ -34,6 +35,7 @@ class ClientSession:
         self.id = NEW_SESSION
         self.used_at = clock()
         self.is_renewed = False  # it replaces an expired session and has had no reply yet
+        self.release_at = inf  # when to end it if idle (`time.monotonic`), because the nodes hold a large reply
 
     def check_invariants(self) -> None:
         assert max(self._lane.sent_requests, default=0) <= self._lane.last_request_number, "1: a number may be reused"
