@@ -348,7 +348,7 @@ class Client(Pipeline):
                 self.end_session_and_close(ClientClosed(DROPPED_MESSAGE))
                 return None
             try:
-                release_at = self.sender.release_replies(now, has_waiters=bool(self.waiting_room.calls()))
+                release_at = self.sender.release_replies(now, self.waiting_room.calls)
                 due = min(self.sender.send_due(now, min(ends, release_at)), self._polls.send_due(now))
                 self._release_waiters_after_shutdown(now)
                 if self.on_unreachable is not None:

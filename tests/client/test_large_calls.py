@@ -85,16 +85,16 @@ def test_idle_client_ends_its_session_after_a_large_reply(monkeypatch: pytest.Mo
         assert made.result() == "next"
 
 
-@pytest.mark.parametrize("has_waiters", [False, True])
-def test_session_in_use_outlasts_a_large_reply(has_waiters: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("waiters", [[], ["a waiting call"]])
+def test_session_in_use_outlasts_a_large_reply(waiters: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sender, "RELEASE_AFTER_SECONDS", WAIT_TIMEOUT)
     with scenario_in_session() as s:
         receive_large_reply(s)
-        if not has_waiters:
+        if not waiters:
             unlogged(s.note("in flight"))
         later = time.monotonic() + WAIT_TIMEOUT
         with s.client.lock:
-            assert s.client.sender.release_replies(later, has_waiters=has_waiters) == later + WAIT_TIMEOUT
+            assert s.client.sender.release_replies(later, lambda: waiters) == later + WAIT_TIMEOUT
         assert s.client.session.id == SESSION
 
 
