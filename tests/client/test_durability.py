@@ -293,6 +293,7 @@ def test_lock_release_does_not_block_during_an_archive_outage(sandbox: Sandbox) 
     ordinary, coord, archive = start(sandbox, rayraft.Coordinator)
     held: Any = rayraft.Lock(coord, "l").acquire()
     client = coord._access.current_client
+    coord.withdraw.remote("nobody#1").result()  # until a method has had a reply, only one of its calls is in flight
     archive.go_down()
     while len(client.backlog.commands.sent_requests) < client.config.window:
         coord.withdraw.remote("nobody#1")
