@@ -28,6 +28,7 @@ from rayraft.cli.common import (
     print_json,
     stdout_console,
 )
+from rayraft.client.handle import Handle
 from rayraft.ray.admin.backup import local_backup
 from rayraft.ray.admin.cluster import Found
 from rayraft.ray.session import ray_session
@@ -172,7 +173,7 @@ def restore(
         )
         groups = len(handle.cluster.numbers) if isinstance(handle, ShardedHandle) else 1
         found = handle.cluster.found
-        handle.close()
+        Handle.close(handle)
     size = counted(nodes, "node") if groups == 1 else f"{groups} shards of {counted(nodes, 'node')} each"
     echo(f"{name} is running with {size}, restored from {file}{_restored_until(found, restore_at)}")
     if new_archive is not None:

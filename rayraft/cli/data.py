@@ -16,6 +16,7 @@ from rayraft.cli.json_output import format_json
 from rayraft.cli.stdout import print_data
 from rayraft.client.config import check_timeout
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle, group_of
+from rayraft.client.method_names import get_method
 from rayraft.client.results import unlogged
 from rayraft.errors import BadConfiguration, RayraftError
 from rayraft.sharding.handle import ShardedHandle
@@ -60,7 +61,7 @@ def _require_key_value_store(handle: Handle) -> None:
 def _invoke_method(handle: Handle, method: str, /, *args: Any, **kwargs: Any) -> Any:
     """Call a method and report any exception it raises as a one-line error."""
     try:
-        return getattr(handle, method)(*args, **kwargs)
+        return get_method(handle, method)(*args, **kwargs)
     except RayraftError:
         raise
     except Exception as error:
@@ -211,7 +212,7 @@ def _format_item(key: str, value: Any, *, keys_only: bool, as_json: bool) -> str
 @command(HELP_PANEL_DATA, exit_codes="0 on success, 1 if the method raised or the request failed, 2 on a usage error.")
 def call(
     target: Target,
-    method: Annotated[str, argument("METHOD", "A command or query of the object.")],
+    method: Annotated[str, argument("METHOD", "A command or query of the object, even one such as close or __len__.")],
     arguments: Annotated[list[str] | None, argument("ARGS", "Positional arguments.")] = None,
     keywords: Annotated[
         list[str] | None, option("NAME=ARG", "A keyword argument. Repeatable.", "--kwarg", "-k")

@@ -12,6 +12,7 @@
 import itertools
 import sys
 import time
+import weakref
 from asyncio import _get_running_loop as running_loop
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
@@ -32,6 +33,7 @@ from rayraft.client.guarded.room import room_of
 from rayraft.client.hints import batch_command, cannot_set_attribute_error, not_a_container_error, reject_await
 from rayraft.client.idempotency import IdempotencyKey, check_not_chunked
 from rayraft.client.interception import caller_interceptor, current_interceptor, workflow_scope
+from rayraft.client.method_names import AmbiguousMethod, other_methods, serve_special_methods
 from rayraft.client.other_python import OtherPython
 from rayraft.client.process.identity import this_process
 from rayraft.client.process.provider import DEFAULT_TIMEOUT_S as DEFAULT_TIMEOUT_S
@@ -44,7 +46,7 @@ from rayraft.client.results import Packet, Result
 from rayraft.client.trace import CommandTrace, Trace, TraceCallback, trace_callback
 from rayraft.errors import BadCall, BadConfiguration, RayraftError
 from rayraft.machine.ambient.submissions import refuse_call_to_group
-from rayraft.machine.api.decorators import PRIVATE_METHODS, marked_methods
+from rayraft.machine.api.decorators import PRIVATE_METHODS, is_private, marked_methods
 from rayraft.machine.api.guards import WAITING_METHODS_KEY
 from rayraft.machine.calls import encode_call, encode_fenced
 from rayraft.machine.description import DESCRIBE_CLASS
@@ -126,6 +128,18 @@ class Handle(Documented):
         self._trace = trace
         self._chunked = chunked
         self._key = key
+        self._resolve_shared_names()
+
+    def _resolve_shared_names(self) -> None:
+        """Keep a call that is meant for the user's class from running the handle's method of the same name."""
+        serve_special_methods(self, self._group)
+        for name in other_methods(self._group) & {"batch", "close"}:
+            vars(self)[name] = AmbiguousMethod(name)
+
+    def _check_options_call(self, *settings: object) -> None:
+        """Raise BadCall if a call of `options` has no setting, and so may be meant for the class's method."""
+        if "options" in other_methods(self._group) and all(each is None for each in settings):
+            AmbiguousMethod("options")()
 
     def _arguments(self) -> HandleSettings:
         """Return the arguments from which an equivalent handle can be built."""
@@ -197,6 +211,7 @@ class Handle(Documented):
             BadConfiguration: A value is invalid, or ``read`` conflicts with ``max_staleness_s`` or ``durability``, or
                 ``idempotency_key`` is combined with ``chunked``.
         """
+        self._check_options_call(timeout, read, max_staleness_s, fence, trace, durability, chunked, idempotency_key)
         timeout = self._timeout_s if timeout is None else to_seconds(timeout)
         check_timeout(timeout)
 
@@ -248,14 +263,19 @@ class Handle(Documented):
 
         The block raises the first exception of its commands. With ``return_exceptions=True``, it raises none of them,
         and `Batch.results` has each exception in place of a return value.
+
+        If your class has a method ``batch``, ``handle.batch()`` raises BadCall. Write ``rayraft.Handle.batch(handle)``.
         """
         workflow = caller_interceptor()
         if workflow:
             return workflow.batch(self, return_exceptions)  # type: ignore[no-any-return]
+        return self._batch(return_exceptions)
+
+    def _batch(self, return_exceptions: bool) -> Batch:
         settings = self._arguments()
         sharded = settings.redirected()
         if sharded is not None:
-            return sharded.batch(return_exceptions=return_exceptions)
+            return sharded._batch(return_exceptions)
         return Batch(settings, return_exceptions)
 
     def close(self) -> None:
@@ -266,23 +286,29 @@ class Handle(Documented):
 
         Handles passed to this process, for example as task arguments, share a connection. Closing one of them only
         rejects later calls through that handle, and those that wait for a guard.
+
+        If your class has a method ``close``, ``handle.close()`` raises BadCall. Write ``rayraft.Handle.close(handle)``
+        to disconnect, and use `get_method` to call yours.
         """
+        self._close()
+
+    def _close(self) -> None:
         self._access.close()
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.close()
+        self._close()
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self.close()
+        self._close()
 
     def __getattr__(self, name: str) -> Method:
-        if name.startswith("_"):
+        if is_private(name):
             raise AttributeError(name)
         method = self._method(name)
         self.__dict__[name] = method  # cached, so later lookups skip `__getattr__`
@@ -454,7 +480,7 @@ def check_handle_class(cls: type | None, handle: Handle) -> Handle:
     Other differences are allowed, because a client may be newer or older than its group during a deployment.
     """
     if cls is not None and handle._group.commands.isdisjoint(marked_methods(cls)):
-        handle.close()
+        Handle.close(handle)
         raise BadConfiguration(
             f"{handle.name!r} does not run {cls.__name__}: its commands are "
             f"{', '.join(sorted(handle._group.commands))}. Check the name, or connect without a class"
@@ -540,6 +566,8 @@ def _is_command(group: Group, name: str) -> bool:
         return True
     if name in group.queries or name == PEEK_QUERY:
         return False
+    if is_private(name) and name in other_methods(group):
+        return True
     known = ", ".join(sorted(group.commands | group.queries))
     raise AttributeError(
         f"{group.name!r} has no command or query {name!r} (it has: {known}). To look at the attributes of your own "
@@ -872,6 +900,7 @@ class Batch:
         self._packet.collecting = True
         self._packet.whole = not settings.chunked  # if so, it is never split among shards
         self._send = self._access.bind_client_method("batch", self._timeout_s)
+        serve_special_methods(weakref.proxy(self), self._group)  # a cycle would keep the commands in memory
 
     def __enter__(self) -> Batch:
         """Start collecting commands and return the batch."""
@@ -913,9 +942,14 @@ class Batch:
             self._packet.time_out(range(len(self)), self._timeout_s)
 
     def __getattr__(self, name: str) -> Callable[..., typed.Result]:
-        """Return a function that adds a call of the command ``name`` to the batch."""
-        if name.startswith("_"):
+        if is_private(name):
             raise AttributeError(name)
+        add = self._method(name)
+        self.__dict__[name] = add  # cached, so later lookups skip `__getattr__`
+        return add
+
+    def _method(self, name: str) -> Callable[..., typed.Result]:
+        """Return a function that adds a call of the command ``name`` to the batch."""
         if not _is_command(self._group, name):
             raise BadCall(f"{name} is a query, but a batch takes only commands: call it on the handle after the block")
         if is_waiting(self._group, name):
@@ -949,8 +983,7 @@ class Batch:
             check_batch_size(packet, len(call))
             return packet.add(call, timeout_s, owner)
 
-        self.__dict__[name] = batch_command(add, name)  # cached, so later lookups skip `__getattr__`
-        return add
+        return batch_command(add, name)
 
     def __len__(self) -> int:
         """Return the number of commands collected."""

@@ -86,7 +86,7 @@ def not_a_container_error(group: str, queries: Collection[str]) -> BadCall:
     known = ", ".join(sorted(queries)) or "none"
     return BadCall(
         f"the handle for {group!r} exposes only its object's methods and can be neither indexed nor iterated: call a "
-        f"query that returns what you need (it has: {known})"
+        f"query that returns what you need (it has: {known}), or a special method by name: handle.__getitem__(key)"
     )
 
 

@@ -95,7 +95,7 @@ class ShardRedirect:
     def close(self) -> None:
         sharded, self._sharded = self._sharded, None
         if sharded is not None:
-            sharded.close()
+            Handle.close(sharded)
 
     def _run(self, client: Client) -> None:
         with client.lock:

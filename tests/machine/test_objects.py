@@ -197,10 +197,10 @@ def test_generator_command_is_rejected() -> None:
         assert "plain method" in refusal_of(cls)
 
 
-@pytest.mark.parametrize("name", [*sorted(RESERVED_METHOD_NAMES), "_private", "__call__"])
-def test_reserved_or_private_command_name_is_rejected(name: str) -> None:
+@pytest.mark.parametrize("name", ["_private", "__repr__", "__setstate__"])
+def test_a_private_method_or_a_hook_cannot_be_a_command(name: str) -> None:
     refusal = refusal_of(type("Taken", (), {name: command(lambda self: None)}))
-    assert "handles reserve that name" in refusal
+    assert "its name is private or one that Python calls itself" in refusal
     assert marked_methods(
         type("Renamed", (), {refusal.split("example to ")[1].split(",")[0]: command(lambda self: None)})
     )

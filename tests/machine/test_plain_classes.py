@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from rayraft import command, query
+from rayraft import Handle, command, query
 from rayraft.errors import UpgradeFailed
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.api.decorators import command_flags, marked_methods
@@ -75,7 +75,7 @@ class Prices(UserDict[str, int]):
         return min(self, key=self.__getitem__)
 
 
-COMMANDS = dict.fromkeys(["add", "increment", "maximum", "read", "square"], True)
+COMMANDS = dict.fromkeys(["add", "close", "increment", "maximum", "read", "square"], True)
 
 
 def test_methods_of_every_kind_are_commands_and_survive_a_restart() -> None:
@@ -84,7 +84,7 @@ def test_methods_of_every_kind_are_commands_and_survive_a_restart() -> None:
         tally: Any = sandbox.start(Tally)
         assert (tally.add(4), tally.increment()) == (4, 5)
         assert (tally.square(3), tally.maximum()) == (9, 10)
-        tally.close()  # the handle's own method
+        Handle.close(tally)
         sandbox.restart()
         assert sandbox.connect("Tally", Tally).read() == 5
 

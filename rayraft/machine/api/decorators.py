@@ -1,6 +1,7 @@
 """Decide which methods a handle exposes, and define the `command` and `query` decorators that mark them."""
 
 import inspect
+import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Concatenate, TypeVar, overload
@@ -18,8 +19,14 @@ Guard = Callable[..., object]
 # Attributes of handles and batches, which would shadow user methods of the same name.
 RESERVED_METHOD_NAMES = frozenset({"batch", "close", "cluster", "name", "options", "results"})
 PRIVATE_METHODS = (
-    "A handle exposes no attribute, property or generator, and no method whose name starts with an underscore or is "
-    f"one of {', '.join(sorted(RESERVED_METHOD_NAMES))}: call those from another method, which returns a value"
+    "A handle exposes no attribute, property, generator or private method: call those from another method, which "
+    "returns a value"
+)
+# The special methods that every object has, and those with which Python builds, copies and inspects one.
+_HOOKS = re.compile(
+    "|".join(dir(object))
+    + r"|__(ray_\w+|rayraft_\w+|annotate\w*|class_getitem|(deep)?copy|del|getattr|getnewargs(_ex)?|post_init|replace"
+    r"|setstate)__"
 )
 RAY_TRACE_PARAMETER = "_ray_trace_ctx"
 _DESCRIPTOR_TYPES = (staticmethod, classmethod, property)
@@ -183,8 +190,11 @@ def marked_methods(cls: type) -> dict[str, Mark]:
     marks = explicit_marks(cls)
     for name, mark in marks.items():
         function = inspect.getattr_static(cls, name)
-        if name in RESERVED_METHOD_NAMES or name.startswith("_"):
-            raise BadConfiguration(_reserved_name_message(cls.__name__, name))
+        if is_private(name) or _HOOKS.fullmatch(name):
+            raise BadConfiguration(
+                f"{cls.__name__}.{name} cannot be a command or query, because its name is private or one that Python "
+                f"calls itself. Rename it, for example to {name.strip('_')}, or call it from a decorated method"
+            )
         if isinstance(function, _DESCRIPTOR_TYPES if mark.is_command else property):
             raise BadConfiguration(_not_plain_method_message(f"{cls.__name__}.{name}"))
         if _is_generator(function):
@@ -193,7 +203,7 @@ def marked_methods(cls: type) -> dict[str, Mark]:
             _check_guard_parameters(f"{cls.__name__}.{name}", function, guard)
     if marks_a_command(cls):
         return marks
-    commands = {name: Mark(True, False) for name in dir(cls) if name not in marks and _is_public_method(cls, name)}
+    commands = {name: Mark(True, False) for name in _method_names(cls) if not (name in marks or is_private(name))}
     if not commands:
         raise BadConfiguration(f"{cls.__name__} has no command. Add a method that is not a query. {PRIVATE_METHODS}")
     return commands | marks
@@ -210,10 +220,33 @@ def marks_a_command(cls: type) -> bool:
     return any(mark.is_command for mark in explicit_marks(cls).values())
 
 
-def _is_public_method(cls: type, name: str) -> bool:
-    """Return whether a handle can expose an attribute. Methods of every kind are descriptors that yield a callable."""
-    if name.startswith("_") or name in RESERVED_METHOD_NAMES:
-        return False
+def private_methods(cls: type) -> dict[str, Mark]:
+    """Return the private methods that `as_actor` serves, as Ray does. A class that marks a command has none."""
+    return {} if marks_a_command(cls) else {name: Mark(True, False) for name in filter(is_private, _method_names(cls))}
+
+
+def is_private(name: str) -> bool:
+    """Return whether a name starts with an underscore, and is not that of a special method such as ``__len__``."""
+    return name.startswith("_") and not (name.startswith("__") and name.endswith("__"))
+
+
+def is_ordinary(name: str) -> bool:
+    """Return whether a name can be no attribute of a handle or a batch itself."""
+    return not (name.startswith("_") or name in RESERVED_METHOD_NAMES)
+
+
+def is_accepted_by_all_rules(cls: type, marks: Mapping[str, Mark]) -> bool:
+    """Return whether a class has a command, and marks no other names, if only the ordinary ones count."""
+    has_command = any(mark.is_command and is_ordinary(name) for name, mark in marks.items())
+    return has_command and all(map(is_ordinary, explicit_marks(cls)))
+
+
+def _method_names(cls: type) -> list[str]:
+    return [name for name in dir(cls) if not _HOOKS.fullmatch(name) and is_method(cls, name)]
+
+
+def is_method(cls: type, name: str) -> bool:
+    """Return whether a node can call an attribute. Methods of every kind are descriptors that yield a callable."""
     if not inspect.isroutine(inspect.getattr_static(cls, name, None)):  # reading another descriptor may run user code
         return False
     method = getattr(cls, name, None)
@@ -272,15 +305,6 @@ def _find_inherited_mark(cls: type, name: str) -> Mark | None:
         if isinstance(mark, Mark):
             return mark
     return None
-
-
-def _reserved_name_message(cls: str, name: str) -> str:
-    example = "size" if name == "__len__" else name.strip("_") if name.startswith("_") else f"{name}_{cls.lower()}"
-    return (
-        f"{cls}.{name} cannot be a command or query: handles reserve that name, as they do "
-        f"{', '.join(sorted(RESERVED_METHOD_NAMES - {name}))} and names that start with an underscore. Rename it, for "
-        f"example to {example}, or remove its decorator and call it from a decorated method"
-    )
 
 
 def _not_plain_method_message(name: str) -> str:

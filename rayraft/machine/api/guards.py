@@ -9,7 +9,16 @@ from typing import Any
 from rayraft.errors import BadCall
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.api.coroutines import synchronous
-from rayraft.machine.api.decorators import RAY_TRACE_PARAMETER, Guard, Mark, guard_signatures, method_guard
+from rayraft.machine.api.decorators import (
+    RAY_TRACE_PARAMETER,
+    RESERVED_METHOD_NAMES,
+    Guard,
+    Mark,
+    guard_signatures,
+    is_method,
+    method_guard,
+    private_methods,
+)
 from rayraft.machine.calls import Raised
 from rayraft.machine.pickling.arguments import SealedArguments, sealed_arguments
 from rayraft.machine.wire.requests import ACTOR_RULES, GUARD_RULES
@@ -17,6 +26,7 @@ from rayraft.util.annotations import signature_of
 
 # Handles find such methods under these keys of the sealed arguments, which every version passes on unchanged.
 WAITING_METHODS_KEY = "__rayraft_waiting__"
+OTHER_METHODS_KEY = "__rayraft_other_methods__"  # the private ones, and those with one of the handle's own names
 NUM_RETURNS_KEY = "__rayraft_num_returns__"
 RAY_OPTIONS_KEY = "__rayraft_ray_options__"  # its keys hold the data, because a gateway's clients accept only booleans
 _RAY_OPTIONS = "num_returns", "max_task_retries", "retry_exceptions", "concurrency_group", "tensor_transport"
@@ -36,7 +46,10 @@ def is_not_ready(result: object) -> bool:
 
 def call_metadata(cls: type, marks: Mapping[str, Mark]) -> SealedArguments:
     """Return what a handle must know about the methods: their sealed arguments, and how a Ray actor runs them."""
+    private = private_methods(cls)
+    marks = {**marks, **private}
     kinds: dict[str, dict[int | str, Any]] = {
+        OTHER_METHODS_KEY: {name: True for name in (*private, *sorted(RESERVED_METHOD_NAMES)) if is_method(cls, name)},
         WAITING_METHODS_KEY: {name: True for name, mark in marks.items() if method_guard(mark)},
         NUM_RETURNS_KEY: {name: count for name in marks if (count := _num_returns(getattr(cls, name)))},
         RAY_OPTIONS_KEY: {each: True for name in marks for each in _encode_ray_options(name, getattr(cls, name))},

@@ -15,7 +15,7 @@ from types import CellType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
 from rayraft.errors import BadConfiguration
-from rayraft.machine.api.decorators import marked_methods
+from rayraft.machine.api.decorators import marked_methods, private_methods
 from rayraft.machine.code.functions import (
     functions_for_attribute,
     nested_code_objects,
@@ -74,7 +74,10 @@ def variables_of(cls: type, overlay: Overlay | None) -> dict[VariableKey, Variab
 
     Those of the queries count if they name the same container, as after ``from store import orders``.
     """
-    variables = _Search(cls, overlay, includes_queries=False).run()
+    search = _Search(cls, overlay, includes_queries=False)
+    if private := private_methods(cls):  # one that no command or query uses is there for callers
+        search.mentioned |= private.keys() - names_used_by(cls, overlay, *marked_methods(cls))
+    variables = search.run()
     values = (variable.read() for variable in variables.values())
     containers = {id(value) for value in values if issubclass(type(value), MutableMapping | MutableSequence | set)}
     if containers:
@@ -84,10 +87,10 @@ def variables_of(cls: type, overlay: Overlay | None) -> dict[VariableKey, Variab
     return variables
 
 
-def names_used_by(cls: type, overlay: Overlay | None, method: str) -> set[str]:
-    """Return the globals and attributes that a method names, itself or in the code that it uses."""
+def names_used_by(cls: type, overlay: Overlay | None, *methods: str) -> set[str]:
+    """Return the globals and attributes that methods name, themselves or in the code that they use."""
     search = _Search(cls, overlay, includes_queries=True)
-    search.mentioned = {method}
+    search.mentioned = {*methods}
     search.run()
     return search.mentioned
 

@@ -1,5 +1,6 @@
 """Records a workflow's batch of commands as one history entry."""
 
+import weakref
 from collections.abc import Callable
 from hashlib import blake2b
 from typing import Any
@@ -7,8 +8,10 @@ from typing import Any
 from rayraft.client.handle import Handle, group_of, keyed, values_or_exceptions
 from rayraft.client.hints import batch_command
 from rayraft.client.interception import CallKey, ObjectCall, as_operation, intercepted
+from rayraft.client.method_names import get_method, serve_special_methods
 from rayraft.client.results import Packet, Reply, Result
 from rayraft.client.waiting import wait
+from rayraft.machine.api.decorators import is_private
 from rayraft.machine.calls import Raised
 from rayraft.machine.hashing.content import content_of
 from rayraft.workflows.engine.rules import HistoryRules
@@ -29,13 +32,14 @@ class RecordedBatch:
 
     def __init__(self, handle: Handle, return_exceptions: bool, rules: HistoryRules) -> None:
         self._handle, self._group = handle, group_of(handle)
-        self._batch = handle.batch(return_exceptions=True)
+        self._batch = Handle.batch(handle, return_exceptions=True)
         self._return_exceptions = return_exceptions
         self._rules = rules
         self._sent: list[Result] = []
         self._delivered = Packet(collecting=True)  # completes with the recorded outcomes
         self._hash = blake2b(digest_size=HASH_BYTES)
         self._identity = self._hash.copy()  # covers only the method names, which a replay must repeat
+        serve_special_methods(weakref.proxy(self), self._group)
 
     def __enter__(self) -> RecordedBatch:
         self._batch.__enter__()
@@ -84,9 +88,12 @@ class RecordedBatch:
         return outcomes
 
     def __getattr__(self, name: str) -> Callable[..., Result]:
-        if name.startswith("_"):
+        if is_private(name):
             raise AttributeError(name)
-        collect = getattr(self._batch, name)
+        return self._method(name)
+
+    def _method(self, name: str) -> Callable[..., Result]:
+        collect = get_method(self._batch, name)
 
         def add(*args: Any, **kwargs: Any) -> Result:
             self._sent.append(sent := collect(*args, **kwargs))
