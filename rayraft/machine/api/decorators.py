@@ -235,10 +235,9 @@ def is_ordinary(name: str) -> bool:
     return not (name.startswith("_") or name in RESERVED_METHOD_NAMES)
 
 
-def is_accepted_by_all_rules(cls: type, marks: Mapping[str, Mark]) -> bool:
-    """Return whether a class has a command, and marks no other names, if only the ordinary ones count."""
-    has_command = any(mark.is_command and is_ordinary(name) for name, mark in marks.items())
-    return has_command and all(map(is_ordinary, explicit_marks(cls)))
+def ordinary_marks(marks: Mapping[str, Mark]) -> dict[str, Mark]:
+    """Return the methods that an entry from before `METHOD_NAME_RULES` may call."""
+    return {name: mark for name, mark in marks.items() if is_ordinary(name)}
 
 
 def _method_names(cls: type) -> list[str]:

@@ -357,9 +357,9 @@ class NoCommand:
         return 1
 
 
-class Reserved:
+class Private:
     @rayraft.command
-    def batch(self) -> None: ...
+    def _batch(self) -> None: ...
 
 
 class Yields:
@@ -405,7 +405,7 @@ def test_supervisor_delay_settings_must_be_positive_or_none(name: str) -> None:
         (Ledger, {"kwargs": {"lock": threading.Lock()}}, "kwargs cannot be pickled"),
         (Ledger(), {}, "expected a class"),
         (NoCommand, {}, "has no command"),
-        (Reserved, {}, "batch"),
+        (Private, {}, "_batch cannot be a command"),
         (Yields, {}, "plain method"),
         (Mapping, {}, "Mapping is a subclass of dict"),
     ],
