@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from rayraft import BadCall, ClientClosed, Handle, command, get_method, query
+from rayraft.cli import data
 from rayraft.client.handle import group_of
 from rayraft.errors import UpgradeFailed
 from rayraft.front_actor import actor as front_actor
@@ -18,6 +19,7 @@ from rayraft.machine.wire.requests import METHOD_NAME_RULES
 from rayraft.testing import Sandbox
 from tests.machine.support import run
 
+HOOKS = {"__init__", "__deepcopy__"}
 RESETS: list[int] = []
 
 
@@ -157,3 +159,12 @@ def test_entries_of_older_rules_cannot_call_or_install_these_methods(monkeypatch
             run(machine, UPGRADE_COMMAND, 0, pack_class(cls))
     monkeypatch.setattr(APPLY_CONTEXT, "rules", METHOD_NAME_RULES)
     assert run(machine, "close") == "mine"
+
+
+def test_the_command_line_runs_the_method_of_the_class(sandbox: Sandbox) -> None:
+    assert data._invoke_method(sandbox.start(Buffer), "close") == "mine"
+
+
+def test_as_actor_serves_what_ray_serves(sandbox: Sandbox) -> None:
+    names = front_actor._served_methods(group_of(sandbox.start(Buffer)))
+    assert {*names} == {name for name in vars(Buffer) if callable(vars(Buffer)[name])} - HOOKS
