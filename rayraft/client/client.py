@@ -1,6 +1,7 @@
 """The client's lifecycle: closing when unused, draining at exit, and handing back calls whose keys moved."""
 
 import logging
+import sys
 import threading
 import time
 import weakref
@@ -13,6 +14,7 @@ from rayraft.client.config import ClientConfig
 from rayraft.client.endpoints import Endpoints
 from rayraft.client.guarded.room import WaitingRoom
 from rayraft.client.hints import is_in_finalizer
+from rayraft.client.process.celery_tasks import wait_in_celery_tasks
 from rayraft.client.process.interrupts import try_acquire
 from rayraft.client.process.owner import CallOwner
 from rayraft.client.process.process_exit import LOCK_TIMEOUT_SECONDS, ExitStage, call_at_exit
@@ -126,6 +128,8 @@ class Client(Pipeline):
         live_clients.add(self)
         reset_after_fork(self, Client.abandon)
         call_at_exit(ExitStage.DRAIN, wait_for_pending_commands)
+        if "celery" in sys.modules:
+            wait_in_celery_tasks(end_request)
 
     def start(self) -> None:
         """Start the thread now. If gevent patched before the first call, a greenlet would block on a native queue."""
@@ -567,11 +571,11 @@ def commands_left_by(work: Work) -> list[Packet]:
     return [packet for packet in unattended + _unattended_waiting_commands() if work.has_sent(packet)]
 
 
-def end_request() -> None:
-    """Wait for the commands of the web request that this thread has served, and begin the thread's next one."""
+def end_request(event: str = "the end of this request") -> None:
+    """Wait for the commands of the web request or task that this thread has served, and begin its next one."""
     work = current_work()
     Work().begin()
-    wait_for_replies(commands_left_by(work), "the end of this request")
+    wait_for_replies(commands_left_by(work), event)
 
 
 def _has_unattended_calls(packet: Packet) -> bool:

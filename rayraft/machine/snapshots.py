@@ -1,6 +1,7 @@
 """Write the replicated object to a snapshot, and read it back.
 
 The stream holds up to three pickles: `SavedRows` if there are rows, `Upgraded` after an upgrade, and the state.
+`SET_UP_MARK` precedes the state if the process needs the settings of its constructor.
 """
 
 import errno
@@ -10,6 +11,7 @@ from collections.abc import Callable
 from typing import Any, BinaryIO
 
 from rayraft.errors import BadConfiguration, ClassNotLoadable, RayraftError, StorageError
+from rayraft.machine.ambient.settings import SET_UP_MARK
 from rayraft.machine.api.services import WithServices
 from rayraft.machine.api.timers import WithTimers
 from rayraft.machine.checks.constructor_threads import check_threads
@@ -40,6 +42,7 @@ from rayraft.machine.pickling.unpickling import (
     load_with_class_mapping,
 )
 from rayraft.machine.round_trips import lasting_losses, loading_copy, losses_in
+from rayraft.machine.set_up import set_up_process
 from rayraft.machine.user_code import UserCall
 
 log = logging.getLogger("rayraft")
@@ -78,6 +81,8 @@ class Snapshots:
             dump(instance.rows.saved(), stream)
         if instance.version:
             ExtendedPickler(stream).dump(instance.last_upgrade)
+        if instance.needs_set_up:
+            stream.write(SET_UP_MARK)
         try:
             state, class_attributes = object_state(instance.obj), instance.changed_variables()
             saved = WithClassState(class_attributes, state) if class_attributes else state
@@ -182,11 +187,12 @@ class Snapshots:
             with instance.rows.writable():
                 instance.rows.restore(None)
                 owner = Owner(instance.initial_class.cls)
-                first = owner.load(load_with_class_mapping, stream, instance.initial_class.names)
+                first = self._load_next(stream, owner, NOT_UPGRADED)
                 if isinstance(first, SavedRows):
                     instance.rows.restore(first)
                 with loading_state(instance.rows):
                     self._restore(self._load_saved_state(first, stream, owner), owner)
+            set_up_process(instance)  # a state without the mark gets no settings of a later class
         except (ImportError, MemoryError) as error:
             raise not_loadable_error(
                 f"the stored state of {instance.cls.__name__} cannot be unpickled", error
@@ -204,16 +210,32 @@ class Snapshots:
 
     def _load_saved_state(self, first: Any, stream: BinaryIO, owner: Owner) -> Any:
         """Switch to the class of a snapshot whose first pickle is ``first``, and return its state."""
-        instance = self._instance
         if isinstance(first, SavedRows):
-            first = owner.load(load_with_class_mapping, stream, instance.initial_class.names)
+            first = self._load_next(stream, owner, NOT_UPGRADED)
         upgraded = first if isinstance(first, Upgraded) else NOT_UPGRADED
+        self._use_class_of(upgraded)
+        owner.cls = self._instance.cls
+        return self._load_next(stream, owner, upgraded) if upgraded.version else first
+
+    def _load_next(self, stream: BinaryIO, owner: Owner, upgraded: Upgraded) -> Any:
+        """Load one pickle. If it is a marked state, set up the process first, since unpickling runs the user's code."""
+        instance = self._instance
+        start = stream.tell()
+        instance.needs_set_up = stream.read(len(SET_UP_MARK)) == SET_UP_MARK
+        if instance.needs_set_up:
+            self._use_class_of(upgraded)
+            set_up_process(instance)
+        else:
+            stream.seek(start)
+        loaded = instance.loaded_class if upgraded.version else instance.initial_class
+        return owner.load(load_with_class_mapping, stream, loaded.names)
+
+    def _use_class_of(self, upgraded: Upgraded) -> None:
+        instance = self._instance
         if upgraded != instance.last_upgrade:
             instance.use_class(
                 instance.load_packed_class(upgraded.packed) if upgraded.version else instance.initial_class, upgraded
             )
-        owner.cls = instance.cls
-        return owner.load(load_with_class_mapping, stream, instance.loaded_class.names) if upgraded.version else first
 
     def _restore(self, saved: Any, owner: Owner) -> None:
         instance = self._instance

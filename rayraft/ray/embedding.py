@@ -14,6 +14,7 @@ from rayraft.util.env_vars import preserve_env_vars
 from rayraft.util.linux import save_signal_handler
 from rayraft.util.locks import new_rlock
 
+_STDERR_DESCRIPTOR = 2
 connect_lock = new_rlock()  # a server's request threads may all connect at once
 
 
@@ -24,6 +25,8 @@ def init_ray(**options: Any) -> None:
     had_faulthandler = faulthandler.is_enabled()
     with _preserve_sigterm(), preserve_env_vars(["PYTHONBREAKPOINT"]):
         try:
+            if not had_faulthandler:  # or else Ray would enable it on `sys.stderr`, which in Celery is no file
+                faulthandler.enable(_STDERR_DESCRIPTOR, all_threads=False)
             ray.init(logging_level=level, **options)
         finally:
             if not had_faulthandler:

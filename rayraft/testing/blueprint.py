@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 from rayraft.errors import BadConfiguration, CommandFailed, RayraftError, StateDiverged
+from rayraft.machine.ambient.settings import ProcessSettings
 from rayraft.machine.ambient.submissions import refuse_ray_work
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.checks.determinism import Evidence, find_first_divergence, snapshot_of
@@ -40,6 +41,7 @@ class Blueprint:
         self._later_classes: dict[tuple[bytes, ...], LoadedClass] = {}  # by `_code_in` their packed form
         self._class_states = {cls: ClassState(cls, empty=self.is_builtin)}
         self._initial_state = b""  # after an upgrade, the state at that time
+        self.settings = ProcessSettings()
         self._plain_arguments = PlainArguments({}, [])
         with suppress(TypeError, ValueError):  # `build` reports arguments that do not fit
             self._plain_arguments = plain_arguments(cls, args, kwargs)
@@ -105,7 +107,7 @@ class Blueprint:
         """Return the initial state machine. A user's constructor runs only once. Raises BadConfiguration."""
         self.reset_class_attributes()
         if self._initial_state:
-            machine = ReplicatedMachine(self._new_machine(blank=True))
+            machine = ReplicatedMachine(self._new_machine(*self._arguments, blank=True))
             with APPLY_CONTEXT.during_init():
                 machine.restore(io.BytesIO(self._initial_state))
             machine.initial_state = self._initial_state
@@ -117,13 +119,15 @@ class Blueprint:
         self._global_state.check_iterators()
         return self.build()  # a node, too, serves a copy that it has loaded
 
-    def _new_machine(self, args: Sequence[Any] = (), kwargs: Any = None, *, blank: bool = False) -> ObjectMachine:
-        machine = SandboxMachine(self._initial_class.cls, args, kwargs, self._initial_class.names, blank=blank)
+    def _new_machine(self, args: Sequence[Any], kwargs: Any, *, blank: bool = False) -> ObjectMachine:
+        initial = self._initial_class
+        machine = SandboxMachine(initial.cls, args, kwargs, initial.names, blank=blank, settings=self.settings)
         machine.instance.load_class = self._load_class
         return machine
 
     def _construct(self) -> ReplicatedMachine:
         _, args, kwargs = loads(self.founding, self._initial_class.names)
+        self._arguments = loads(self.founding, self._initial_class.names)[1:]  # a copy that no object has changed
         try:
             machine = self._new_machine(args, kwargs)
         except RayraftError:

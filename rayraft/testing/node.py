@@ -104,8 +104,8 @@ class LocalNode:
         return self._object_thread.run(run)
 
     def release(self) -> None:
-        """End the object's thread, and give the process its recursion limit back."""
-        self._object_thread.finish()
+        """End the object's thread, and give the process its settings and its recursion limit back."""
+        self._object_thread.finish(self._blueprint.settings.undo)
         self._object_thread.join()
         with _replica_lock:
             if self._found_limit < RECURSION_LIMIT == sys.getrecursionlimit():

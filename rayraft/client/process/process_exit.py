@@ -47,7 +47,6 @@ def call_at_exit(stage: ExitStage, hook: Callable[[str], object]) -> None:
     if is_first and (current_process().is_forked or any(map(_is_worker_of, _WORKER_LIBRARIES))):
         _wrap_os_exit()
         _drain_after_pool_tasks()
-        _drain_after_celery_tasks()
 
 
 def run_exit_hooks(event: str = "the end of this process", last: ExitStage = ExitStage.LEAVE_RAY) -> None:
@@ -129,18 +128,6 @@ def _drain_after_pool_tasks() -> None:
 
     original = vars(queues).get("_ForkingPickler", reduction.ForkingPickler)
     vars(queues)["_ForkingPickler"] = DrainingPickler
-
-
-@cache
-def _drain_after_celery_tasks() -> None:
-    """Drain before Celery counts a task as done, because its shutdown may end the worker with SIGKILL."""
-
-    def drain(**_: object) -> None:
-        if _is_worker_of("billiard") and (hook := _hooks().get(ExitStage.DRAIN)):
-            hook("the end of this task")
-
-    if (signals := sys.modules.get("celery.signals")) is not None:
-        signals.task_postrun.connect(drain, weak=False)
 
 
 # The application's handlers may run after the hook, and send commands.

@@ -14,6 +14,7 @@ from typing import Any
 import cloudpickle
 
 from rayraft.errors import BadConfiguration, ClassNotLoadable, DiskFailed, RayraftError, StorageError, UpgradeFailed
+from rayraft.machine.ambient.settings import ProcessSettings
 from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.code.classes import (
     PYTHON_VERSION,
@@ -37,6 +38,7 @@ from rayraft.storage.guards.identity import FoundingClass
 
 CLASS_FILE = "class"
 INITIAL_CLASS_FILE = "founding-class"  # renamed to this at the first upgrade, after which `start` may get another class
+_process_settings = ProcessSettings()  # a node builds another machine if it has to open its disk again
 
 
 class NodeMachine(ObjectMachine):
@@ -115,7 +117,7 @@ def make_initial_machine(founding: bytes) -> NodeMachine:
 def make_blank_machine(founding: bytes) -> NodeMachine:
     """Create a machine without running a user's constructor. Raises ClassNotLoadable or BadConfiguration."""
     cls, args, kwargs, names = open_initial_class(founding)
-    return NodeMachine(cls, args, kwargs, names, blank=not is_built_in(cls.__module__))
+    return NodeMachine(cls, args, kwargs, names, blank=not is_built_in(cls.__module__), settings=_process_settings)
 
 
 def is_built_in(name: str) -> bool:

@@ -1,0 +1,164 @@
+"""A constructor that configures logging, the environment or the decimal context runs in every node process."""
+
+import decimal
+import importlib
+import io
+import logging
+import os
+import pickle
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import rayraft
+from rayraft.errors import ClassNotLoadable, UpgradeFailed
+from rayraft.machine.ambient.settings import SET_UP_MARK, ProcessSettings, undoing_settings
+from rayraft.machine.objects import ObjectMachine
+from rayraft.testing import Sandbox
+
+VARIABLE = "TILL_CURRENCY"
+log = logging.getLogger("tests.till")
+
+
+class Currency:
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        self.name = os.environ.get(VARIABLE)
+
+
+class Quiet:
+    def __init__(self, path: str) -> None:
+        self.path = path
+        with open(f"{path}.runs", "a") as runs:
+            runs.write("x")
+
+    @rayraft.command
+    def third(self) -> str:
+        log.info("divided")
+        return str(decimal.Decimal(1) / 3)
+
+
+class Till(Quiet):
+    def __init__(self, path: str) -> None:
+        super().__init__(path)
+        log.setLevel(logging.INFO)
+        log.addHandler(logging.FileHandler(path))
+        os.environ[VARIABLE] = "EUR"
+        decimal.getcontext().prec = 4
+
+
+class Priced(Till):
+    def __init__(self, path: str) -> None:
+        super().__init__(path)
+        self.currency = Currency()
+        self.currency.name = "EUR"
+
+
+class Precise(Till):
+    def __init__(self, path: str) -> None:
+        super().__init__(path)
+        decimal.getcontext().prec = 6
+
+    @classmethod
+    def __rayraft_migrate__(cls, old: Any) -> Precise:
+        return cls(old.path)
+
+
+class OtherArguments(Till):
+    def __init__(self, path: str, required: int) -> None:
+        pass
+
+
+class Broken(Till):
+    def __init__(self, path: str) -> None:
+        raise OSError("no such volume")
+
+
+@pytest.fixture
+def path(tmp_path: Path) -> Path:
+    return tmp_path / "till.log"
+
+
+@pytest.fixture
+def process() -> Iterator[ProcessSettings]:
+    yield (settings := ProcessSettings())
+    settings.undo()
+
+
+def load_in_new_process(cls: type, path: Path, process: ProcessSettings, edit: Callable[[bytes], bytes] = bytes) -> Any:
+    ObjectMachine(cls, (str(path),), settings=process).save(snapshot := io.BytesIO())
+    process.undo()
+    machine = ObjectMachine(cls, (str(path),), blank=True, settings=process)
+    for _ in range(2):  # as a follower that falls behind does
+        machine.restore(io.BytesIO(edit(snapshot.getvalue())))
+    return machine.instance.obj
+
+
+def test_new_process_is_set_up_once_before_the_state_is_loaded(path: Path, process: ProcessSettings) -> None:
+    till = load_in_new_process(Priced, path, process)
+    assert (till.third(), till.currency.name, path.read_text()) == ("0.3333", "EUR", "divided\n")
+    assert Path(f"{path}.runs").read_text() == "xx"
+
+
+def test_constructor_without_settings_runs_once(path: Path, process: ProcessSettings) -> None:
+    load_in_new_process(Quiet, path, process)
+    assert Path(f"{path}.runs").read_text() == "x"
+
+
+def test_snapshot_of_the_previous_release_gets_no_settings(path: Path, process: ProcessSettings) -> None:
+    till = load_in_new_process(Till, path, process, lambda snapshot: snapshot.removeprefix(SET_UP_MARK))
+    assert till.third() == "0." + "3" * 28
+
+
+def test_plain_unpickler_skips_the_mark() -> None:
+    assert pickle.loads(SET_UP_MARK + pickle.dumps({"a": 1})) == {"a": 1}
+
+
+def test_process_that_cannot_be_set_up_loads_nothing(path: Path, process: ProcessSettings) -> None:
+    ObjectMachine(Till, (str(path),), settings=process).save(snapshot := io.BytesIO())
+    process.undo()
+    machine = ObjectMachine(Till, (str(path / "missing" / "log"),), blank=True, settings=process)
+    with pytest.raises(ClassNotLoadable, match="runs in every node process, but here it has raised NotADirectoryError"):
+        machine.restore(io.BytesIO(snapshot.getvalue()))
+
+
+@pytest.mark.parametrize(("folder", "counts"), [("site-packages", False), ("own", True)])
+def test_import_counts_only_for_an_own_module_and_is_never_undone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, folder: str, counts: bool
+) -> None:
+    (tmp_path / folder).mkdir()
+    (tmp_path / folder / "noisy.py").write_text(
+        f"import logging, os\nos.environ['{VARIABLE}'] = 'USD'\nlogging.getLogger('noisy.{folder}').setLevel(1)"
+    )
+    monkeypatch.syspath_prepend(tmp_path / folder)
+    with undoing_settings() as changes:
+        importlib.import_module("noisy")
+        logging.getLogger("noisy.new")
+    del sys.modules["noisy"]
+    logging.getLogger(f"noisy.{folder}").setLevel(logging.NOTSET)
+    assert (changes.has_any, os.environ.pop(VARIABLE)) == (counts, "USD")
+
+
+def test_upgrades_replace_the_settings_and_a_closed_sandbox_leaves_none(path: Path) -> None:
+    with Sandbox() as sandbox:
+        till = sandbox.start(Quiet, args=(str(path),), name="till")
+        for cls, third in [(Till, "0.3333"), (Precise, "0.333333"), (OtherArguments, "0." + "3" * 28)]:
+            till.cluster.upgrade(cls)
+            assert till.third() == third
+            sandbox.restart("till")
+            assert till.third() == third
+    assert path.read_text() == "divided\n" * 4
+    assert (log.handlers, log.level, os.environ.get(VARIABLE), decimal.getcontext().prec) == ([], 0, None, 28)
+
+
+def test_settings_survive_a_refused_upgrade_and_a_change_of_arguments(path: Path) -> None:
+    with Sandbox() as sandbox:
+        till = sandbox.start(Till, args=(str(path),), name="till")
+        with pytest.raises(UpgradeFailed, match="no such volume"):
+            till.cluster.upgrade(Broken)
+        assert till.third() == "0.3333"
+        till.cluster.upgrade(OtherArguments)
+        assert till.third() == "0.3333"
+    assert path.read_text() == "divided\n" * 2
