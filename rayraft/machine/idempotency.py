@@ -245,6 +245,11 @@ class IdempotencyKeys:
         self._repeated: tuple[BatchRecord, list[tuple[bytes, bytes]]] | None = None
 
     @property
+    def has_new_keys(self) -> bool:
+        """Whether a command has stored its result here since the snapshot was loaded."""
+        return self._newest is not None
+
+    @property
     def search_cost(self) -> int:
         """The work of one `export`, as a number of records."""
         tables = self._tables.values()

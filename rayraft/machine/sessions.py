@@ -17,7 +17,8 @@ SWEEP_INTERVAL_MS, SILENT_INTERVALS = 20_000, 3  # see invariant 2 of `SessionTa
 DROPPED_REPLY = reply(
     Status.SESSION_EXPIRED,
     b"this command was applied, but its result is lost: the group had no new command from this client for over a "
-    b"minute, and dropped the largest results of silent clients to free memory. Read the state instead of repeating it",
+    b"minute, and dropped the largest results of silent clients to free memory, or a replay gave other results. "
+    b"Read the state instead of repeating it",
 )
 
 
@@ -144,6 +145,11 @@ class SessionTable:
         if (known := self._sessions.pop(session, None)) is not None:
             self._total_reply_bytes -= _reply_bytes(known)
         return known is not None
+
+    def drop_replies(self) -> None:
+        for known in self._sessions.values():
+            known.replies.clear()
+        self._total_reply_bytes = 0
 
     def close_all(self) -> None:
         for session in list(self._sessions):

@@ -112,9 +112,11 @@ def describe_upgrade(instance: Instance, packed: bytes, founding: bytes) -> Upgr
 def edited_code(old: type, new: type, successors: Collection[tuple[type, type]]) -> list[str]:
     """Name what differs between two classes, and between the two versions of each class of their stored objects."""
     modules = _own_sources(old) | _own_sources(new)
-    before = fingerprint_class(old, modules, _own_sources(old), [cls for cls, _ in successors]).parts
+    is_subclass = any((base.__module__, base.__name__) == (old.__module__, old.__name__) for base in new.__mro__[1:])
+    home = new.__module__ if is_subclass else old.__module__  # so that inherited parts have one name in both
+    before = fingerprint_class(old, modules, _own_sources(old), [cls for cls, _ in successors], home=home).parts
     after = fingerprint_class(new, modules, _own_sources(new), [cls for _, cls in successors]).parts
-    if old.__name__ not in after:  # the class was renamed
+    if not is_subclass and old.__name__ not in after:  # the class was renamed
         before = {_renamed(part, old, new): hashes for part, hashes in before.items()}
     parts = [part.removeprefix(f"{new.__name__}.") for part in edited_parts(before, after)]
     return sorted({re.sub(r"\.__\w+__$", "", part) for part in parts})  # a new field changes many generated methods

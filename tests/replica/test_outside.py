@@ -197,6 +197,7 @@ def test_one_access_costs_one_snapshot(voters: tuple[NodeId, ...], upload: Path)
     salted_at = results.latest.entry
     [warning] = group.warnings
     assert warning.startswith("Importer.load_cached has used a file")
+    assert f"(open {str(upload)!r})" in warning
     for _ in range(5):
         group.call("load_cached", str(upload))
     assert results.salted_at == salted_at

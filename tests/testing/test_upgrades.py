@@ -106,6 +106,17 @@ def test_a_dry_run_reports_everything_and_changes_nothing(sandbox: Sandbox, rele
     assert shop.cluster.upgrade(new) == 1
 
 
+def test_subclass_in_another_module_edits_only_what_it_defines(sandbox: Sandbox, release: Any) -> None:
+    stored = release(SHOP, MODELS)
+    shop = sandbox.start(stored, args=["EUR"])
+
+    class Branch(stored):  # type: ignore[misc, valid-type]
+        def first(self) -> None:
+            return None
+
+    assert shop.cluster.upgrade(Branch, dry_run=True).edited == ("Branch", "first")
+
+
 def test_the_classes_of_stored_objects_are_compared_although_no_method_names_them(
     sandbox: Sandbox, release: Any
 ) -> None:

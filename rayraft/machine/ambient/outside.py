@@ -64,7 +64,8 @@ def _on_event(event: str, args: tuple[Any, ...]) -> None:
         if isinstance(thread, threading.Thread) and is_users_submission(frame, is_in_helper=is_in_helper):
             _helpers.add(thread)
     elif is_users_access(frame, is_in_helper=is_in_helper) and not _is_repeatable(event, args):
-        APPLY_CONTEXT.on_outside()
+        has_name = bool(args) and isinstance(args[0], str | bytes | os.PathLike)
+        APPLY_CONTEXT.on_outside(f"{event} {os.fsdecode(args[0])!r}" if has_name else event)
 
 
 def _is_repeatable(event: str, args: tuple[Any, ...]) -> bool:

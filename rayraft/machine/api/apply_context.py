@@ -58,7 +58,7 @@ class ApplyContext:
         self.seed, self.wall_time = b"", 0  # those of the command's `CommandBatch`
         self.draw_count = 0  # how often the entry has drawn random bytes
         self.thread = 0  # the one that runs a user's commands
-        self.on_outside: Callable[[], None] = lambda: None  # called when a command uses a file, a socket or a process
+        self.on_outside: Callable[[str], None] = lambda access: None  # a command uses a file, a socket or a process
 
     @property
     def command_purpose(self) -> Purpose:

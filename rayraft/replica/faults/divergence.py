@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 import msgspec
 
-from rayraft.machine.hashing import UNTAGGED
+from rayraft.machine.hashing.tags import FOREIGN_ROWS, UNTAGGED
 from rayraft.raft.quorum import majority
 from rayraft.raft.types import NodeId
 from rayraft.versions import between_versions
@@ -37,6 +37,14 @@ class TaggedVerdict(Verdict, frozen=True, array_like=True):
 
     all_voters: tuple[NodeId, ...] = ()
     reports: dict[NodeId, tuple[str, bytes]] = {}
+
+    def lone_checksum(self, index: int, digest: bytes | None) -> int | None:
+        """Return the checksum of the results in a lone replica's tag, if it had this whole state at ``index``."""
+        if index != self.index or len(self.all_voters) != 1:
+            return None
+        tag, logged = self.reports.get(self.all_voters[0], (UNTAGGED, b""))
+        _, _, checksum = tag.partition("/")
+        return int(checksum, 16) if checksum and logged == digest and FOREIGN_ROWS not in tag else None
 
 
 def make_verdict(index: int, voters: tuple[NodeId, ...], reports: dict[NodeId, tuple[str, bytes]]) -> Verdict:
@@ -82,11 +90,13 @@ class Divergence:
     culprit: str = ""
     over: bool = False  # whether it is resolved: a later comparison found all states equal
     by_query: bool = False  # whether ``culprit`` names a query that modifies the object
+    in_replay: bool = False  # whether the state was compared with a digest from before the node started
 
     def __str__(self) -> str:
         names = " and ".join(map(str, self.nodes))
         is_was = "differed" if self.over else "differs"
-        who = f"the state of node {names} {is_was} from that of the majority at index {self.index}"
+        other = "the one from before its restart" if self.in_replay else "that of the majority"
+        who = f"the state of node {names} {is_was} from {other} at index {self.index}"
         if not self.by_majority:
             is_was = "differed" if self.over else "differ"
             who = f"the states {is_was} at index {self.index} and no majority agreed (suspected: node {names})"

@@ -67,6 +67,7 @@ class ReplayCheck:
         self._inputs = shared.machine.inputs
         self._observer = shared.machine.observer
         self._instance = shared.machine.instance
+        self._sessions = shared.machine.sessions
         self.stored_index = shared.raft.log.last_index()  # earlier processes have logged everything up to here
         self._first_contact: tuple[int, int] | None = None  # the term and commit index of the first leader
         self._live_from = UNBOUNDED_INDEX
@@ -303,6 +304,23 @@ class ReplayCheck:
 
     # --- the verdict --------------------------------------------------------------------------------------------------
 
+    def on_same_state(self, after: int, logged_checksum: int) -> None:
+        """Forgive other results since entry ``after``, because the replay has just reached the state that was logged.
+
+        Nobody may hear both versions of a result. So the cached replies are dropped, and nothing is forgiven if an
+        idempotency key, which promises its result for much longer, has stored one.
+        """
+        chain = self._observer.results
+        term, (accepted_index, *_) = self._marker.accepted_results()
+        has_held_replies = bool(term) and accepted_index < chain.latest.entry  # their callers still wait for them
+        has_keyed_results = self._instance.services.idempotency_keys.has_new_keys
+        if chain.latest.exact == logged_checksum or has_held_replies or has_keyed_results:
+            return
+        chain.replace_latest(logged_checksum)
+        self._sessions.drop_replies()
+        commands = self._commands_between(after, chain.latest.entry)
+        self._tolerate(f"{commands} returns other results in the replay, because a digest shows the same state")
+
     def results_refusal(self, after: int, last: int) -> str | None:
         """Judge results that first differ between these entries, and that no running node has. See `_judge`."""
         chain = self._observer.results
@@ -312,7 +330,13 @@ class ReplayCheck:
         if chain.last_image_index > after:
             self._tolerate(f"{problem}, or equal ones that are pickled differently")
             return None
-        return self._judge_difference(f"{problem}, and no running node has the state that gave them", "outcomes")
+        cause = (
+            "If a method changes nothing and only its result varies, as the order of rows or a parallel sum can, the "
+            "replayed state is correct, and accepting it risks only another result for a repeated call. Then upgrade "
+            "the class with @rayraft.query on that method. No digest rules out that the state differs too"
+        )
+        problem += f", and no running node has the state that gave them. {cause}"
+        return self._judge_difference(problem, "outcomes")
 
     def digest_refusal(self, after: int, last: int, *, is_only_in_images: bool) -> str | None:
         """Judge a state that first differs from the logged digests between these entries. See `_judge`."""

@@ -23,6 +23,7 @@ from rayraft.replica.snapshots.trial_load import trial_for
 
 log = logging.getLogger("rayraft")
 LARGE_SNAPSHOT_BYTES = 8 << 20  # bytes; at this size, freeing the old state first is worth a full garbage collection
+QUICK_DIGEST_SECONDS = 1.0  # a state that is hashed in this time may be saved in a pause
 
 
 class Compaction:
@@ -256,11 +257,15 @@ class Compaction:
         return sent if self.pinned_snapshot is None else [*sent, self.pinned_snapshot]
 
     def is_state_small(self, max_bytes: int) -> bool:
-        """Return whether the last snapshot had at most ``max_bytes``, and the next one needs no long pause."""
+        """Return whether the last snapshot had at most ``max_bytes``, and the next one needs no long pause.
+
+        The snapshotter goes by the heap, which includes imported libraries. A digest has measured the state itself.
+        """
         last = self._store.snapshot()
         if last.index and self._snapshots.size(last) > max_bytes:
             return False
-        return not self._snapshotter.would_pause_long()
+        is_quick_to_read = 0 < self._divergence_check.digest_seconds <= QUICK_DIGEST_SECONDS
+        return is_quick_to_read or not self._snapshotter.would_pause_long()
 
     def _snapshot_due(self) -> bool:
         return policy.is_snapshot_due(self._config, self._interval, self._raft.log.applied)

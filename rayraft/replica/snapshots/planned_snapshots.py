@@ -18,6 +18,7 @@ from rayraft.replica.snapshots.compaction import Compaction
 TICK_SECONDS = 0.25  # idleness is sampled, so that it costs a command nothing
 MAX_IDLE_SNAPSHOT_BYTES = 32 << 20
 MAX_IDLE_SNAPSHOT_TIME_SHARE = 0.03
+MAX_SAVED_UP_SECONDS = 60.0  # whose unused share later idle snapshots may spend
 UPLOADED_SNAPSHOT_INTERVAL_SECONDS = 60.0  # between idle snapshots, if an archive has to upload each one
 BUSY_DIGEST_INTERVAL_SECONDS = 1.0
 MAX_BUSY_DIGEST_TIME_SHARE = 0.01
@@ -65,6 +66,7 @@ class PlannedSnapshots:
         self._idle_delay = shared.config.idle_snapshot_delay
         self._seen_command_index = 0
         self._idle_at, self._last_idle_at = FOREVER, -FOREVER
+        self._spent_until = -FOREVER  # idle snapshots before the last one have used their share up to this time
         self._seen_goal = self._reached_goal = 0
         self._retry_at, self._verify_at = 0.0, FOREVER
         self.on_goal_reached: Callable[[], None] = lambda: None
@@ -173,23 +175,27 @@ class PlannedSnapshots:
         compaction, index = self._compaction, self._replay_check.last_command_index
         if index != self._seen_command_index:
             self._seen_command_index = index
-            self._idle_at = max(now + delay, self._last_idle_at + self._idle_snapshot_interval())
+            self._idle_at = max(now + delay, self._earliest_idle_snapshot())
         due = self._idle_at + LEADER_LAG_SECONDS if self._raft.is_leader else self._idle_at
         self.next_deadline = max(due, self.next_tick) if now < due else FOREVER
         if now < due or not self._raft.leader or compaction.is_saving_snapshot or compaction.is_snapshot_in_use:
             return
+        if self._divergence_check.digester.busy:  # its duration tells whether the state is small
+            self.next_deadline = self.next_tick
+            return
         is_needed = index > max(self._store.snapshot().index, compaction.unverified_snapshot_index)
         # Replacing a snapshot that cannot be verified would postpone the compaction forever.
         if is_needed and not self._has_failed_verification() and compaction.is_state_small(MAX_IDLE_SNAPSHOT_BYTES):
+            self._spent_until = max(self._earliest_idle_snapshot(), now - MAX_SAVED_UP_SECONDS)
             self._last_idle_at = self._idle_at
             compaction.request_snapshot()
         self._idle_at = FOREVER
 
-    def _idle_snapshot_interval(self) -> float:
+    def _earliest_idle_snapshot(self) -> float:
         """An archive chooses its snapshots itself, but needs every one from which a lone replica has continued."""
-        seconds = self._compaction.snapshot_seconds / MAX_IDLE_SNAPSHOT_TIME_SHARE
+        paid_at = self._spent_until + self._compaction.snapshot_seconds / MAX_IDLE_SNAPSHOT_TIME_SHARE
         is_uploaded = self._archive.attachment is not None and self._compaction.reloaded_index > 0
-        return max(seconds, UPLOADED_SNAPSHOT_INTERVAL_SECONDS) if is_uploaded else seconds
+        return max(paid_at, self._last_idle_at + UPLOADED_SNAPSHOT_INTERVAL_SECONDS) if is_uploaded else paid_at
 
     def _compare_after_commands(self, now: float) -> None:
         """On the leader, ask for a comparison if there has been a command since the last one."""

@@ -133,6 +133,7 @@ def test_other_state_is_refused_until_the_cause_is_gone(shape: dict[str, Any]) -
     refusal = restart_and_await_refusal(group)
     assert "Notes.note leaves another state" in refusal
     assert "replay_check='outcomes'" in refusal
+    assert "from the one from before its restart" in str(group[1].status().divergence)
     OUTSIDE["value"] = "first"
     group.restart_all()
     assert group.state() == ["first", "first"]

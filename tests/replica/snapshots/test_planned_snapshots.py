@@ -8,6 +8,7 @@ import rayraft
 from rayraft.machine.checks.packages import InstalledPackages
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.types import NodeId
+from rayraft.replica.faults.divergence_check import DivergenceCheck
 from rayraft.replica.faults.health import HaltReason
 from rayraft.replica.snapshots import planned_snapshots
 from rayraft.replica.snapshots.compaction import Compaction
@@ -68,8 +69,21 @@ def test_busy_group_takes_none_and_a_sporadic_one_takes_one_after_each_command()
 def test_costly_idle_snapshots_keep_to_their_share_of_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Compaction, "snapshot_seconds", 30 * planned_snapshots.MAX_IDLE_SNAPSHOT_TIME_SHARE)
     group = Idling()
-    assert [group.snapshots_after("add", 6) for _ in range(5)][-1] == [1, 1, 1]
-    assert group.snapshots_after(None, 6) == [2, 2, 2]
+    assert [group.snapshots_after("add", 6)[0] for _ in range(5)] == [1, 2, 3, 3, 3], "a minute's share was saved up"
+    assert group.snapshots_after(None, 6) == [4, 4, 4]
+    assert group.snapshots_after("add", 20) == [4, 4, 4]
+
+
+@pytest.mark.parametrize(("digest_seconds", "expected"), [(0.01, 1), (5.0, 0)])
+def test_node_that_cannot_fork_goes_by_its_digest_and_not_by_its_heap(
+    digest_seconds: float, expected: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Importing Polars both rules out a fork and makes the heap large."""
+    monkeypatch.setattr(DivergenceCheck, "digest_seconds", digest_seconds)
+    group = Idling()
+    for snapshotter in group.snapshotters.values():
+        monkeypatch.setattr(snapshotter, "would_pause_long", lambda: True)
+    assert group.snapshots_after("add", 6) == [expected] * 3
 
 
 def test_snapshots_that_an_archive_must_upload_are_a_minute_apart(monkeypatch: pytest.MonkeyPatch) -> None:
