@@ -189,8 +189,8 @@ JsonFlag = Annotated[bool, flag("--json", help="Print the output as JSON.")]
 SkipConfirmationFlag = Annotated[bool, flag("--yes", help="Do not ask for confirmation.")]
 
 
-def find_class(path: str) -> type:
-    """Import and return the class ``module:Class``. The current directory is searched too.
+def find_class(path: str) -> Any:
+    """Import and return the class ``module:Class``, with any ``@ray.remote``. The current directory is searched too.
 
     Raises BadConfiguration if the import fails or the result is not a class.
     """
@@ -205,9 +205,10 @@ def find_class(path: str) -> type:
             "to another file"
         ) from error
     try:
-        return unwrap_user_class(cls)
+        unwrap_user_class(cls)
     except BadConfiguration:
         raise BadConfiguration(f"{path!r} is not a class: use the form package.module:Class") from None
+    return cls
 
 
 def add_cwd_to_path() -> None:

@@ -27,6 +27,7 @@ from rayraft.cli.common import (
 )
 from rayraft.cli.progress import progress_line
 from rayraft.errors import BadConfiguration
+from rayraft.machine.user_class import unwrap_user_class
 from rayraft.ray.admin.cluster import forget as forget_object
 from rayraft.ray.admin.deadlines import deadline
 from rayraft.ray.admin.environments import checked_runtime_env
@@ -129,7 +130,7 @@ def upgrade(
     that is stuck on a command applies that command with the new class.
     """
     with ray_session(address, local=False):
-        cls = find_class(machine)
+        cls = unwrap_user_class(find_class(machine))
         result = find_object(name).upgrade(cls, ignore_unreachable=ignore_unreachable, dry_run=dry_run)
     if dry_run:
         echo(f"{name} can be upgraded to {cls.__name__}. Nothing was changed\n{result}".removesuffix("\n"))

@@ -89,6 +89,7 @@ def _show_group(found: ObjectStatus, as_json: bool) -> None:
                 "nodes": [*group.rows_by_node.values()],
                 "archive": group.archive,
                 "keys": group.keys,
+                "actor_options": group.actor_options,
                 "reshard": group.reshard,
                 "supervisor": _supervisor_json(supervision),
                 "durable_actors": actors,
@@ -100,7 +101,8 @@ def _show_group(found: ObjectStatus, as_json: bool) -> None:
     for title, columns in ((f"group {name}", MEMBER_COLUMNS), ("log", LOG_COLUMNS), ("processes", PROCESS_COLUMNS)):
         make_console().print(group.node_table(title, columns))
     print_actors(actors)
-    for line in (*group.disk_state_lines(), *group.archive_lines(), *group.reshard_lines(), *group.problem_lines()):
+    storage = *group.disk_state_lines(), *group.archive_lines()
+    for line in (*group.actor_option_lines(), *storage, *group.reshard_lines(), *group.problem_lines()):
         stdout_console.print(line)
     _print_warnings(warnings)
     for activity in _supervisor_activity_lines(supervision, {*group.running_nodes, *machines.explains(part)}):
@@ -125,6 +127,7 @@ def _show_sharded_object(found: ObjectStatus, as_json: bool, locate: Callable[[s
                 "groups": {part: [*group.rows_by_node.values()] for part, group in groups.items()},
                 "archives": {part: group.archive for part, group in groups.items()},
                 "keys": {part: group.keys for part, group in groups.items()},
+                "actor_options": first.actor_options,
                 "reshard": reshard,
                 "supervisor": msgspec.to_builtins(dict(by_shard)) or _supervisor_json(supervision),
                 "durable_actors": actors,
@@ -135,7 +138,7 @@ def _show_sharded_object(found: ObjectStatus, as_json: bool, locate: Callable[[s
         return
     make_console().print(shard_table(name, groups, shards))
     print_actors(actors)
-    for text in first.reshard_lines():
+    for text in (*first.actor_option_lines(), *first.reshard_lines()):
         stdout_console.print(text)
     for part, group in groups.items():
         prefix = f"{part}: "

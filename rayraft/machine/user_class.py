@@ -29,6 +29,11 @@ def unwrap_user_class(given: Any) -> type:
     )
 
 
+def ray_remote_options(given: Any) -> dict[str, Any]:
+    """Return the options of ``@ray.remote`` on a class that `unwrap_user_class` accepts. A plain class has none."""
+    return {} if inspect.isclass(given) else dict(given._default_options)
+
+
 def without_ray_remote(value: Any) -> Any:
     """Unwrap a replicated class decorated with ``@ray.remote``. Return any other value unchanged.
 

@@ -165,6 +165,11 @@ def drain_deadlines_ms(timeout_s: float) -> Mapping[Any, int]:
 
 
 @_private_api
+def available_resources_per_node() -> dict[str, dict[str, float]]:
+    return {} if _connected_worker() is None else dict(ray._private.state.available_resources_per_node())
+
+
+@_private_api
 def read_autoscaler(timeout_s: float) -> tuple[int, dict[str, int]] | None:
     """Return the fields of an `AutoscalerStatus`, or None if the autoscaler has not reported yet."""
     from ray.autoscaler.v2.utils import is_autoscaler_v2

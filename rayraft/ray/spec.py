@@ -4,7 +4,7 @@ import enum
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rayraft.errors import RayraftError
 from rayraft.machine.pickling.arguments import SealedArguments
@@ -96,6 +96,9 @@ class NodeSpec:
     log_levels: Mapping[str, int] = field(default_factory=dict, compare=False)  # of the program that called `start`
     # Identifies the copy of a group's disks that the nodes run on. Its log pauses the inherited workflow runs once.
     copy_id: str = field(default="", compare=False)
+    # See `rayraft.ray.actor_options`. The version counts their changes, because a node that is down misses them.
+    actor_options: Mapping[str, Any] = field(default_factory=dict, compare=False, repr=False)
+    actor_options_version: int = field(default=0, compare=False)
 
 
 @between_versions
@@ -137,3 +140,5 @@ class NodeReport:
     shard_count: int = 1  # on the first shard, the number of shards, including those being added or removed
     class_module: str = ""  # the module of the class that `machine` names
     release: str = ""  # the version of rayraft that the node runs
+    # the Ray options of its actor; of a ``runtime_env``, only the keys
+    actor_options: Mapping[str, Any] = field(default_factory=dict)

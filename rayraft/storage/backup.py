@@ -14,7 +14,7 @@ import struct
 import zlib
 from collections.abc import Iterator
 from pathlib import Path
-from typing import BinaryIO
+from typing import Any, BinaryIO
 
 import msgspec
 
@@ -44,6 +44,7 @@ class BackupHeader(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     rayraft: str  # the version that wrote the backup
     snapshot_bytes: int
     backup_id: str = ""  # random, and the same in all files of a sharded object's backup; may be absent
+    actor_options: dict[str, Any] = {}  # of the group's nodes; may hold secrets
 
     @property
     def meta(self) -> SnapshotMeta:

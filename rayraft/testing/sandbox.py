@@ -38,7 +38,7 @@ IDLE_POLLS, POLL_SECONDS = 3, 0.002
 # The other parameters of `rayraft.start`, whose module imports Ray.
 DEPLOYMENT_OPTIONS = frozenset(
     {"nodes", "witnesses", "data_dir", "placement", "allow_colocated", "allow_ephemeral", "allow_changed_args"}
-    | {"supervise", "settings", "start_timeout", "upgrade", "create", "archive", "takeover"}
+    | {"supervise", "settings", "start_timeout", "upgrade", "create", "archive", "takeover", "ray_actor_options"}
 )
 
 

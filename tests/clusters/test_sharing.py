@@ -56,7 +56,7 @@ def test_rescanning_a_slow_machine_does_not_delay_a_rebuild(workers: Workers, mo
 def test_shards_share_one_autoscaler_request_per_lost_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[int] = []
 
-    def ask(request: MachineRequest, selectors: Sequence[dict[str, str]]) -> None:
+    def ask(request: MachineRequest, selectors: Sequence[dict[str, str]], _resources: object) -> None:
         request._selectors = list(selectors)
         calls.append(request.count)
 

@@ -70,8 +70,9 @@ class Machines:
     def address(self) -> str:
         return str(self._cluster.address)
 
-    def add(self, name: str) -> None:
-        self._nodes[name] = retry_startup(lambda: self._cluster.add_node(num_cpus=1, labels={MACHINE_LABEL: name}))
+    def add(self, name: str, **options: Any) -> None:
+        options = {"num_cpus": 1, "labels": {MACHINE_LABEL: name}, **options}
+        self._nodes[name] = retry_startup(lambda: self._cluster.add_node(**options))
 
     def lose(self, name: str) -> None:
         """Stop a machine as a power loss does."""

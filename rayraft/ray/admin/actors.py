@@ -13,6 +13,7 @@ import ray
 
 from rayraft.errors import BadConfiguration
 from rayraft.raft.types import NO_NODE, NodeId
+from rayraft.ray.actor_options import merged_runtime_env
 from rayraft.ray.admin.deadlines import FOREVER, independent_deadline, poll, seconds_left
 from rayraft.ray.client.connection import inherit_connection, run_until_deadline
 from rayraft.ray.discovery.names import NAMESPACE, NodeKey, actor_name, host_name
@@ -96,6 +97,15 @@ def _actor_class(links: bool) -> Any:
     return ray.remote(num_cpus=0, concurrency_groups=concurrency_groups(links))(Node)
 
 
+def _options_for(spec: NodeSpec, variables: Mapping[str, str]) -> dict[str, Any]:
+    """Return the group's actor options, with those that pin the actor, and with these environment variables."""
+    options = {**spec.actor_options, **DETACHED_OPTIONS, **spec.home.options()}
+    for key in options.keys() & {"resources", "label_selector"}:
+        options[key] = spec.actor_options.get(key, {}) | options[key]
+    options["runtime_env"] = merged_runtime_env(options.get("runtime_env", {}), {"env_vars": variables})
+    return options
+
+
 def create_actor(spec: NodeSpec) -> Any:
     """Create a node's detached actor. Ray restarts it on the same machine whenever its process dies.
 
@@ -106,8 +116,7 @@ def create_actor(spec: NodeSpec) -> Any:
     options = _actor_class(spec.links).options(
         name=actor_name(spec.group, spec.node_id),
         max_concurrency=8,
-        runtime_env={"env_vars": variables},
-        **DETACHED_OPTIONS | spec.home.options(),
+        **_options_for(spec, variables),
     )
     with _guard_actor_creation(spec.group):
         return options.remote(replace(spec, machine=b""), None, *split(spec.machine))
@@ -119,8 +128,8 @@ def create_host(specs: Sequence[NodeSpec]) -> dict[NodeKey, HostedNode]:
     Raises NameTaken.
     """
     name = host_name((spec.group, spec.node_id) for spec in specs)
-    runtime_env = {"env_vars": seed_variables(specs)}
-    options = _host_class().options(name=name, runtime_env=runtime_env, **DETACHED_OPTIONS | specs[0].home.options())
+    assert not specs[0].placement.actor_resources, "a node that reserves resources has its own actor"
+    options = _host_class().options(name=name, **_options_for(specs[0], seed_variables(specs)))
     with _guard_actor_creation(specs[0].group):
         machine = specs[0].machine
         bare = [replace(spec, machine=b"") if spec.machine == machine else spec for spec in specs]

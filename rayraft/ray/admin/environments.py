@@ -14,6 +14,7 @@ import ray
 from ray.runtime_env import RuntimeEnv
 
 from rayraft.errors import BadConfiguration, NoQuorum
+from rayraft.ray.actor_options import merged_runtime_env
 from rayraft.ray.admin.actors import (
     DETACHED_OPTIONS,
     NameTaken,
@@ -170,7 +171,7 @@ class NewEnvironment:
                 lambda function, *arguments: function(*arguments),
                 function,
                 *arguments,
-                runtime_env=self._runtime_env,
+                runtime_env=merged_runtime_env(self._runtime_env, spec.actor_options.get("runtime_env", {})),
             )
         except (ValueError, TypeError) as error:
             raise BadConfiguration(

@@ -169,6 +169,15 @@ class GroupStatus:
         return None if self.leader is None else self._replica_reports[self.leader].keys
 
     @property
+    def actor_options(self) -> Mapping[str, Any]:
+        """The Ray options of the nodes' actors, without the values of a ``runtime_env``."""
+        return next((report.actor_options for report in self.reports.values() if report.actor_options), {})
+
+    def actor_option_lines(self) -> list[Text]:
+        options = ", ".join(f"{key}={value!r}" for key, value in self.actor_options.items())
+        return [plain(f"actor options: {options}")] if options else []
+
+    @property
     def writing_queries(self) -> list[str]:
         """The queries that run as commands, because they have been found to change the object."""
         return sorted({name for replica in self._replica_reports.values() for name in replica.writing_queries})
@@ -275,11 +284,9 @@ class GroupStatus:
         return table
 
     def notes(self) -> list[str]:
-        """Return the state of the archive and of a reshard, the problems and the warnings as plain text."""
-        return [
-            *(line.plain for line in (*self.archive_lines(), *self.reshard_lines(), *self.problem_lines())),
-            *self.warnings(),
-        ]
+        """Return the actor options, the state of the archive and of a reshard, problems and warnings as plain text."""
+        lines = *self.actor_option_lines(), *self.archive_lines(), *self.reshard_lines(), *self.problem_lines()
+        return [*(line.plain for line in lines), *self.warnings()]
 
     def problem_lines(self, prefix: str = "") -> list[Text]:
         lines = []

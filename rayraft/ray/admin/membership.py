@@ -31,7 +31,7 @@ from rayraft.ray.admin.locations import known_locations, publish_locations, reco
 from rayraft.ray.machines.disk_survey import alive_machines
 from rayraft.ray.machines.draining import draining_ray_nodes
 from rayraft.ray.machines.installation_check import accepts_tasks
-from rayraft.ray.machines.placement import Machine, Place, eligible_machines, free_machines, plan
+from rayraft.ray.machines.placement import Machine, Place, eligible_machines, free_machines, plan, with_planned_nodes
 from rayraft.ray.machines.provisioning import MachineShortfall, explain_unusable_machines, wait_for_machines
 from rayraft.ray.machines.survey_tasks import retire_disk_remotely, survey
 from rayraft.ray.machines.view import MachineView, view_machines
@@ -383,7 +383,8 @@ def _start_node(cluster: GroupActors, new: NewNode) -> tuple[NodeSpec, str]:
         raise NoQuorum(f"node {leader.node_id}, the leader of {cluster.name!r}, has no identity on its disk")
     cluster_id = leader.identity.cluster_id
     template = dataclasses.replace(spec_of(cluster, leader.node_id), cluster_id=cluster_id)
-    place, used = _choose_machine(cluster, template, status.configuration, new)
+    vacated = _failed_node_location(cluster, new.replaces) if template.placement.actor_resources else None
+    place, used = _choose_machine(cluster, template, status.configuration, new, vacated)
     if new.directory is not None:
         _wait_until_directory_unused(cluster, place, str(Path(new.directory).expanduser().resolve()))
     highest = max(status.configuration.highest_id, *status.configuration.members(), *cluster.nodes)
@@ -400,6 +401,8 @@ def _start_node(cluster: GroupActors, new: NewNode) -> tuple[NodeSpec, str]:
             raise MembershipRefused(f"other processes keep adding nodes to {cluster.name!r}: try again later")
     cluster.admit(node, actor)
     try:
+        if place == vacated:  # only now, so that the new actor is the first in line for the resources
+            terminate_actor(cluster.actor(new.replaces))
         joined = _wait_for_join(actor.join.remote(cluster_id), place)
         if isinstance(joined, Exception):
             raise MembershipRefused(f"node {node} did not start on machine {place} in time: {joined}") from joined
@@ -410,6 +413,12 @@ def _start_node(cluster: GroupActors, new: NewNode) -> tuple[NodeSpec, str]:
         _discard_unjoined_node(cluster, spec, cluster_id)
         raise
     return spec, cluster_id
+
+
+def _failed_node_location(cluster: GroupActors, node: NodeId) -> Place | None:
+    """Return the machine of ``node`` if its process runs without a replica, and so holds its resources for nothing."""
+    report = received_reports(cluster.quick_reports()).get(node)
+    return report.home if report is not None and report.state in (NodeState.FAILED, NodeState.BLANK) else None
 
 
 def _wait_for_join(call: object, place: Place) -> NodeReport | Exception:
@@ -457,9 +466,12 @@ def wait_for_capacity(cluster: GroupActors, count: int, on_progress: Callable[[s
 
 
 def _choose_machine(
-    cluster: GroupActors, template: NodeSpec, configuration: Configuration, new: NewNode
+    cluster: GroupActors, template: NodeSpec, configuration: Configuration, new: NewNode, vacated: Place | None = None
 ) -> tuple[Place, set[NodeId]]:
-    """Choose a machine for a new node. Return it with the IDs already used. Raises NotEnoughMachines or NoQuorum."""
+    """Choose a machine for a new node. Return it with the IDs already used. Raises NotEnoughMachines or NoQuorum.
+
+    The new node may take the resources of a node at ``vacated``.
+    """
     rules, homes = template.placement, _member_locations(cluster, configuration)
     if new.machine is not None:
         rules = msgspec.structs.replace(rules, machines=(new.machine,), allow_colocated=True)
@@ -468,7 +480,8 @@ def _choose_machine(
 
     def usable() -> list[Machine]:
         avoided = [*unusable, *filter(None, [new.machine_to_avoid])]
-        return [machine for machine in alive_machines(rules.label) if not any(map(machine.is_at, avoided))]
+        up = with_planned_nodes(alive_machines(rules.label), [vacated] if vacated else [], each=-1)
+        return [machine for machine in up if not any(map(machine.is_at, avoided))]
 
     if new.machine is not None:
         _require_not_draining(new.machine, usable())

@@ -35,7 +35,7 @@ from rayraft.ray.discovery.names import list_groups
 from rayraft.ray.discovery.registry import GroupRecord, make_record, save_record
 from rayraft.ray.machines.autoscaler import SharedMachineRequest
 from rayraft.ray.machines.disk_survey import Disk, alive_machines
-from rayraft.ray.machines.placement import Machine, Place, eligible_machines
+from rayraft.ray.machines.placement import Machine, Place, eligible_machines, with_planned_nodes
 from rayraft.ray.machines.provisioning import MachineShortfall
 from rayraft.ray.machines.survey_tasks import BackgroundSurvey, retire_disk_remotely
 from rayraft.ray.machines.view import Condition, MachineView, view_machines
@@ -240,7 +240,7 @@ class ReconcilePass:
         if lost:  # a requested machine that drains before it is used has to be requested again
             lost |= {each.name for each in self._machine_view.machines if each.condition is Condition.DRAINING}
         lack = MachineShortfall.for_new_nodes(len(homeless), self._usable_machines(), placement, self._homes.values())
-        request.update(self._cluster.name, lost, lack.selectors(placement))
+        request.update(self._cluster.name, lost, lack.selectors(placement), placement.actor_resources)
 
     def roster(self) -> Roster:
         actors = {node: self._cluster.actor(node) for node in self._cluster.nodes}
@@ -349,6 +349,8 @@ class ReconcilePass:
         others = {member: home for member, home in self._homes.items() if member != node}
         avoided = self._location_to_avoid(node)
         machines = [machine for machine in self._usable_machines() if avoided is None or not machine.is_at(avoided)]
+        if avoided is None and node in self._homes:  # a damaged node gives its resources to its replacement
+            machines = with_planned_nodes(machines, [self._homes[node]], each=-1)
         free = {machine.name for machine in view_machines(machines, self._spec_template.placement, others).free}
         return [machine.place for machine in machines if machine.name in free]
 

@@ -7,13 +7,15 @@ A `Place` pins a node's actor to a machine, and the node moves only with its dis
 2. Two nodes of a group share a machine only if `Placement.allow_colocated` is set.
 3. A node whose disk is known is placed only on a machine that has that disk. If there is none, the node waits
    (`rayraft.ray.startup.plan`, `rayraft.ray.admin.relocation`).
+4. A node is placed only on a machine that has the resources of its actor available.
 """
 
 import hashlib
+import math
 import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from types import MappingProxyType
 from typing import Any
 
@@ -30,6 +32,7 @@ ZONE_LABEL = "ray.io/availability-zone"
 MARKET_LABEL = "ray.io/market-type"
 ACCELERATOR_LABEL = "ray.io/accelerator-type"
 HEAD_RESOURCE = "node:__internal_head__"
+RESOURCE_OF_OPTION = {"num_cpus": "CPU", "num_gpus": "GPU", "memory": "memory"}
 _SELECTOR_PATTERN = re.compile(r"(!?)(?:in\((.*)\)|(.*))")
 _LABEL_PATTERN = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?")  # a name or value that Ray accepts
 
@@ -55,6 +58,7 @@ class Place(msgspec.Struct, frozen=True):
 UNKNOWN_LOCATION = Place("", "")
 
 
+@between_versions
 class Placement(msgspec.Struct, frozen=True, kw_only=True):
     """Constraints on the machines that a group's nodes may run on."""
 
@@ -66,6 +70,10 @@ class Placement(msgspec.Struct, frozen=True, kw_only=True):
     machines: tuple[str, ...] = ()
     # Whether nodes may share a machine. If False, losing a machine costs the group at most one vote.
     allow_colocated: bool = False
+    # The Ray resources that each node reserves. `start` sets them from the actor options.
+    actor_resources: dict[str, float] = {}
+    # Like ``where``. `start` sets it to the ``label_selector`` of the actor options.
+    actor_labels: dict[str, str] = {}
 
 
 UNCONSTRAINED_PLACEMENT = Placement()
@@ -84,6 +92,13 @@ class Machine:
     drain_deadline: float | None = None  # its wall-clock drain deadline (inf if unknown), or None if it is not draining
     is_head: bool = False
     has_gpu: bool = False  # or another accelerator
+    resources: Mapping[str, float] = field(default_factory=dict)
+    available: Mapping[str, float] = field(default_factory=dict, compare=False)  # the resources that nothing reserves
+    planned_nodes: int = 0  # how many nodes ``available`` does not reflect yet; negative if some are about to leave
+
+    def room(self, rules: Placement) -> float:
+        """Return for how many more nodes it has resources, which is infinite if they reserve none."""
+        return capacity(self.available, rules.actor_resources) - self.planned_nodes
 
     @property
     def is_draining(self) -> bool:
@@ -113,6 +128,26 @@ class Machine:
         return self.labels.get(place.key) == place.value if place.key else self.address == place.value
 
 
+def capacity(resources: Mapping[str, float], needs: Mapping[str, float]) -> float:
+    """Return how many actors with these ``needs`` fit into ``resources``."""
+
+    def count(name: str) -> int:
+        amount, need = round(resources.get(name, 0) * 10_000), max(1, int(needs[name] * 10_000))  # Ray's precision
+        if name == "GPU" and needs[name] < 1:  # a fraction cannot span two devices
+            return amount // 10_000 * (10_000 // need) + amount % 10_000 // need
+        return amount // need
+
+    return min(map(count, needs), default=math.inf)
+
+
+def with_planned_nodes(machines: Iterable[Machine], homes: Collection[Place], each: int = 1) -> list[Machine]:
+    """Return ``machines`` as they will be once nodes have started at ``homes``, or with ``each=-1``, have left them."""
+    return [
+        replace(machine, planned_nodes=machine.planned_nodes + each * sum(map(machine.is_at, homes)))
+        for machine in machines
+    ]
+
+
 def placement_of(given: PlacementLike, *, allow_colocated: bool = False) -> Placement:
     """Convert the user's ``placement=``: a label selector, a list of machines, or both as a `Placement`."""
     if isinstance(given, Placement):
@@ -138,12 +173,15 @@ def placement_of(given: PlacementLike, *, allow_colocated: bool = False) -> Plac
 
 
 def machines_of(
-    ray_nodes: Iterable[Mapping[str, Any]], label: str, leaving: Mapping[str, float] = MappingProxyType({})
+    ray_nodes: Iterable[Mapping[str, Any]],
+    label: str,
+    leaving: Mapping[str, float] = MappingProxyType({}),
+    available: Mapping[str, Mapping[str, float]] = MappingProxyType({}),
 ) -> list[Machine]:
     """Return the machines whose Ray nodes (`ray.nodes()`) are alive, sorted by name.
 
-    ``leaving`` maps the draining Ray nodes to their deadlines. Raises BadConfiguration if two hosts have the same name,
-    because a node bound to that name could start on the wrong disk.
+    ``leaving`` maps the draining Ray nodes to their deadlines. A Ray node that is not in ``available`` counts as idle.
+    Raises BadConfiguration if two hosts have the same name, because a node bound to it could start on the wrong disk.
     """
     machines: dict[Place, Machine] = {}
     for node in ray_nodes:
@@ -163,7 +201,13 @@ def machines_of(
         resources = node.get("Resources") or {}
         is_head = HEAD_RESOURCE in resources or (known is not None and known.is_head)
         has_gpu = bool(resources.get("GPU")) or ACCELERATOR_LABEL in labels or (known is not None and known.has_gpu)
-        machines[place] = Machine(place, address, host, labels, ids, drain_deadline, is_head, has_gpu)
+        total, unreserved = Counter(resources), Counter(available.get(node["NodeID"], resources))
+        if known is not None:
+            total.update(known.resources)
+            unreserved.update(known.available)
+        machines[place] = Machine(
+            place, address, host, labels, ids, drain_deadline, is_head, has_gpu, total, unreserved
+        )
     return sorted(machines.values(), key=lambda machine: machine.name)
 
 
@@ -172,11 +216,13 @@ def eligible_machines(machines: Iterable[Machine], rules: Placement) -> list[Mac
 
     Draining machines are excluded, because Ray would not start a node on them.
     """
+    selectors = [*rules.where.items(), *rules.actor_labels.items()]
     fitting = [
         machine
         for machine in machines
         if not machine.is_draining
-        and all(_selector_matches(selector, machine.labels.get(key)) for key, selector in rules.where.items())
+        and all(_selector_matches(selector, machine.labels.get(key)) for key, selector in selectors)
+        and capacity(machine.resources, rules.actor_resources)
     ]
     if not rules.machines:
         return fitting
@@ -188,7 +234,8 @@ def eligible_machines(machines: Iterable[Machine], rules: Placement) -> list[Mac
 def free_machines(machines: Iterable[Machine], rules: Placement, homes: Iterable[Place]) -> list[Machine]:
     """Return the eligible machines that can take another node, given existing nodes at ``homes``."""
     homes = [] if rules.allow_colocated else list(homes)
-    return [machine for machine in eligible_machines(machines, rules) if not any(map(machine.is_at, homes))]
+    eligible = eligible_machines(machines, rules)
+    return [machine for machine in eligible if machine.room(rules) > 0 and not any(map(machine.is_at, homes))]
 
 
 def preferred_machines(machines: Iterable[Machine], rules: Placement, size: int) -> list[Machine]:
@@ -209,7 +256,7 @@ def preferred_machines(machines: Iterable[Machine], rules: Placement, size: int)
 
 def label_selector(rules: Placement, machines: Iterable[Machine]) -> dict[str, str]:
     """Return as much of ``rules`` as Ray's label selectors can express. Addresses and hostnames are not labels."""
-    terms = {key: _parse_selector(selector) for key, selector in rules.where.items()}
+    terms = {key: _parse_selector(selector) for key, selector in (rules.where | rules.actor_labels).items()}
     named = [machine for machine in machines if not machine.names.isdisjoint(rules.machines)]
     if rules.machines and all(machine.place.key and machine.name in rules.machines for machine in named):
         terms[rules.label] = False, set(rules.machines)
@@ -273,14 +320,16 @@ def plan(
         return load[machine.place], crowd, () if machine in pool else machine.placement_cost
 
     placed: dict[NodeId, Place] = {}
+    room = {machine.place: machine.room(rules) for machine in candidates}
     for node in nodes:
-        free = [machine for machine in candidates if rules.allow_colocated or not load[machine.place]]
+        free = [each for each in candidates if room[each.place] > 0 and (rules.allow_colocated or not load[each.place])]
         if not free:
             raise _not_enough_machines_error(
                 group, len(nodes) - len(placed) if homes else len(nodes), candidates, machines, rules, homes
             )
         best = min(free, key=rank)
         load[best.place] += 1
+        room[best.place] -= 1
         zones[best.zone] += bool(best.zone)
         placed[node] = best.place
     return placed
@@ -350,6 +399,31 @@ def rebalancing_moves(
         yield move
 
 
+def describe_missing_resources(machines: Iterable[Machine], rules: Placement) -> str:
+    """Say what each node's actor needs, what ``machines`` have of that, and how to ask for less."""
+    needs = [f"{name}={amount:g}" for name, amount in rules.actor_resources.items()]
+    needs += [f"the label {key}={selector}" for key, selector in rules.actor_labels.items()]
+
+    def supply(machine: Machine) -> str:
+        parts = [
+            f"{machine.available.get(name, 0):g} of {machine.resources.get(name, 0):g} {name} available"
+            for name in rules.actor_resources
+        ]
+        parts += [f"{key}={machine.labels.get(key, '(unset)')}" for key in rules.actor_labels]
+        return f"{machine.name}{' (draining)' * machine.is_draining} has {', '.join(parts)}"
+
+    less: dict[str, Any] = {key: 0 for key, name in RESOURCE_OF_OPTION.items() if name in rules.actor_resources}
+    for name in rules.actor_resources.keys() - RESOURCE_OF_OPTION.values():
+        less["accelerator_type" if name.startswith("accelerator_type:") else "resources"] = None
+    if rules.actor_labels:
+        less["label_selector"] = None
+    return (
+        f"each node of each shard needs {', '.join(needs)}, and {'; '.join(map(supply, machines))}. Add such machines "
+        f"(under an autoscaler, check its limits), or start the group with smaller amounts, down to "
+        f"ray_actor_options={less}"
+    )
+
+
 def _not_enough_machines_error(
     group: str,
     needed: int,
@@ -359,6 +433,12 @@ def _not_enough_machines_error(
     homes: Mapping[NodeId, Place],
 ) -> NotEnoughMachines:
     fitting = " that placement allows" if rules.machines or rules.where else ""
+    if rules.actor_resources or rules.actor_labels:
+        sharing = "" if rules.allow_colocated else ", one per machine unless allow_colocated=True"
+        return NotEnoughMachines(
+            f"group {group!r} has too few machines{fitting} for its nodes{sharing}: "
+            f"{describe_missing_resources(up, rules)}"
+        )
     names = ", ".join(machine.name for machine in candidates) or "none"
     used = f", of which its existing nodes use {', '.join(sorted(map(str, set(homes.values()))))}" if homes else ""
     what = f"{needed} more" if homes else f"{needed}"

@@ -2,19 +2,29 @@
 
 import contextlib
 import logging
+import math
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import NamedTuple
 
 from rayraft.errors import NotEnoughMachines
-from rayraft.ray.admin.deadlines import seconds_left
+from rayraft.ray.admin.deadlines import poll, seconds_left
 from rayraft.ray.admin.notices import announce
 from rayraft.ray.machines.autoscaler import MachineRequest, live_ray_node_ids
-from rayraft.ray.machines.placement import Machine, Place, Placement, free_machines, label_selector
+from rayraft.ray.machines.placement import (
+    Machine,
+    Place,
+    Placement,
+    capacity,
+    eligible_machines,
+    free_machines,
+    label_selector,
+)
 
 log = logging.getLogger("rayraft")
 POLL_SECONDS = 0.5
 SHORTFALL_RECHECK_SECONDS = 10.0  # recheck even if no machine joined or left, because a volume may be mounted late
+RELEASE_SECONDS = 5.0  # Ray reports the resources of an actor that has just ended as reserved for a moment
 LATE_MACHINE_GRACE_SECONDS = 30.0  # extra wait for the remaining machines once enough are up
 RESERVED_FOR_OPERATION_SECONDS = 15.0  # time reserved for the operation itself, at most a third of what is left
 PROGRESS_MESSAGE_INTERVAL_SECONDS = 30.0
@@ -27,15 +37,25 @@ class MachineShortfall(NamedTuple):
     desired_count: int = 0  # additional machines that the operation would use
     expected_data_path: str = ""  # path of the group's data on those machines, which may join without an autoscaler
     down_machines: Collection[Place] = ()  # machines that hosted nodes and are now down
+    awaits_resources: bool = False  # machines that are up could supply the resources, but have reserved them
 
     @classmethod
     def for_new_nodes(
-        cls, count: int, machines: Iterable[Machine], rules: Placement, homes: Iterable[Place] = ()
+        cls, count: int, machines: Iterable[Machine], rules: Placement, homes: Iterable[Place] = (), shards: int = 1
     ) -> MachineShortfall:
-        """Return the shortfall for ``count`` new nodes, given existing nodes at ``homes``. The head is a last
-        resort.
+        """Return the shortfall for ``count`` new nodes in each shard, given existing nodes at ``homes``.
+
+        The head is a last resort.
         """
-        free = free_machines(machines, rules, homes)
+        eligible = eligible_machines(machines, rules)
+        free = free_machines(eligible, rules, homes)
+        limit = count * shards if rules.allow_colocated else shards  # of the nodes on one machine
+        lacking = count * shards - sum(min(limit, machine.room(rules)) for machine in free)
+        if rules.actor_resources and lacking > 0:
+            sizes = [capacity(machine.resources, rules.actor_resources) for machine in eligible]
+            required = 1 if rules.allow_colocated else max(1, count - len(free))
+            desired = max(required, math.ceil(lacking / min(limit, max(sizes, default=1))))
+            return cls(required, desired, awaits_resources=sum(min(limit, size) for size in sizes) >= count * shards)
         if rules.allow_colocated and free:
             return cls()
         wanted = max(0, count - sum(not machine.is_head for machine in free))
@@ -59,14 +79,14 @@ def wait_for_machines(
     ``check`` is called again whenever machines join or leave. Once enough are up, stragglers get a grace period. The
     autoscaler request is withdrawn on return, unless the caller passes its own request as ``hold``.
     """
-    seen, shortfall = live_ray_node_ids(), check()
+    seen, shortfall = live_ray_node_ids(), _check_after_release(check)
     if not shortfall.required_count:
         return
     now = time.monotonic()
     end = latest_end = now + seconds_left() - min(RESERVED_FOR_OPERATION_SECONDS, seconds_left() / 3)
     checked, last_notice, initial = now, (0, now), seen
     with MachineRequest() if hold is None else contextlib.nullcontext(hold) as request:
-        if not request.submit(shortfall.selectors(rules)) and not shortfall.expected_data_path:
+        if not request.submit(shortfall.selectors(rules), rules.actor_resources) and not shortfall.expected_data_path:
             return
         while shortfall.desired_count and now < end:
             if shortfall.required_count != last_notice[0] or now - last_notice[1] >= PROGRESS_MESSAGE_INTERVAL_SECONDS:
@@ -74,7 +94,8 @@ def wait_for_machines(
                 (on_progress or _report_progress)(_waiting_message(name, shortfall, asked=bool(request.count)))
             time.sleep(POLL_SECONDS)
             now, nodes = time.monotonic(), live_ray_node_ids()
-            if nodes != seen or now - checked >= SHORTFALL_RECHECK_SECONDS:
+            request.release_resources()
+            if nodes != seen or shortfall.awaits_resources or now - checked >= SHORTFALL_RECHECK_SECONDS:
                 seen, checked, shortfall = nodes, now, check()
                 request.replenish(shortfall.selectors(rules))
                 end = (
@@ -88,6 +109,13 @@ def wait_for_machines(
             ):
                 check()  # machines may have joined since the last check
                 return
+
+
+def _check_after_release(check: Callable[[], MachineShortfall]) -> MachineShortfall:
+    for _ in poll(RELEASE_SECONDS, pause=POLL_SECONDS):
+        if not (shortfall := check()).awaits_resources:
+            break
+    return shortfall
 
 
 @contextlib.contextmanager

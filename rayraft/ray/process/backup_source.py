@@ -104,6 +104,7 @@ class BackupSource:
                 taken_at=self._taken_at,
                 machine_name=self._class_name,
                 machine=self._spec.machine,
+                actor_options=dict(self._spec.actor_options),
                 rayraft=__version__,
                 snapshot_bytes=self._store.size(self._snapshot_meta),
             )

@@ -1,4 +1,4 @@
-"""What a node keeps beside its log: its identity, its initial class and its peers' locations."""
+"""What a node keeps beside its log: its identity, its initial class, its actor options and its peers' locations."""
 
 import shutil
 import threading
@@ -9,12 +9,13 @@ from pathlib import Path
 from msgspec import structs
 
 from rayraft.errors import (
+    DiskFailed,
     DiskFull,
 )
 from rayraft.machine.pickling.bytecode import OPENING_PROGRAM
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.formats.initial_class import guess_initial_class
-from rayraft.ray.machines.disk_survey import read_locations, write_locations
+from rayraft.ray.machines.disk_survey import read_locations, store_actor_options, write_locations
 from rayraft.ray.machines.placement import Place
 from rayraft.ray.machines.storage_checks import check_supports_leases
 from rayraft.ray.process.backup_source import BACKUP_DIRECTORY
@@ -110,7 +111,14 @@ class NodeDisk:
         self.spec = replace(self.spec, machine=store_initial_class(self.spec.directory, self.spec.machine))
         if self.spec.keep_class:
             record_upgrade_on_disk(self.spec.directory)
+        self._store_actor_options()
         return self.identity
+
+    def _store_actor_options(self) -> None:
+        try:
+            store_actor_options(self.path, self.spec.actor_options_version, self.spec.actor_options)
+        except OSError as error:
+            raise DiskFailed(f"cannot store the actor options in {self.path}: {error}") from error
 
     def seal(self, machine: NodeMachine) -> Identity:
         """Make this a member's disk. Describe the class, unless the state came from a backup of an upgraded group."""
@@ -128,6 +136,7 @@ class NodeDisk:
             if same and identity.founding is not None:
                 founding = store_initial_class(directory, founding)
                 self.identity = record_initial_class(directory, structs.replace(identity.founding, kept=True))
+        self._store_actor_options()
         upgraded = (self.path / INITIAL_CLASS_FILE).exists()
         self.spec = replace(self.spec, machine=founding, keep_class=upgraded)
         return make_blank_machine(founding)

@@ -13,6 +13,7 @@ from rayraft.errors import (
     StorageError,
 )
 from rayraft.raft.types import NodeId
+from rayraft.ray.actor_options import without_secrets
 from rayraft.ray.process.lifecycle import NodeLifecycle
 from rayraft.ray.process.metrics import resident_bytes
 from rayraft.ray.reports import is_slow_command_error
@@ -83,6 +84,7 @@ def node_report(node: NodeLifecycle, *, gives_up: bool = False) -> NodeReport:
         shard_count=known_shard_count(node.machine.services.shard) if node.machine is not None else 1,
         class_module=node.machine.cls.__module__ if node.machine is not None else "",
         release=__version__,
+        actor_options=without_secrets(node.disk.spec.actor_options),
     )
 
 

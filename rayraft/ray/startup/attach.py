@@ -144,7 +144,10 @@ class StrandedNodeRelocator:
         if down and serving_leader(reports) is None:
             request = self._machine_request
             selectors = MachineShortfall(desired_count=len(down), down_machines=down).selectors(rules)
-            (request.replenish if request.count else request.submit)(selectors)
+            if request.count:
+                request.replenish(selectors)
+            else:
+                request.submit(selectors, rules.actor_resources)
         return bool(moves)
 
 

@@ -12,6 +12,7 @@ from msgspec import structs
 from rayraft.client.handle import Handle, supports, supports_query
 from rayraft.errors import ArchiveFenced, NoQuorum, NoSuchGroup, RayraftError
 from rayraft.ray import private
+from rayraft.ray.actor_options import placement_for
 from rayraft.ray.admin.archive import archive_status
 from rayraft.ray.admin.cluster import Cluster, Found, Origin
 from rayraft.ray.admin.deadlines import deadline, deadline_expired, independent_deadline, seconds_left
@@ -83,6 +84,7 @@ def start_group(
     with independent_deadline(remaining):
         if binding is None:  # the first shard answers for the whole object
             _check_before_changes(cluster, options)
+            _warn_about_ignored_actor_options(options)
             if launched is None:
                 _warn_about_ignored_arguments(options)
             else:
@@ -116,6 +118,22 @@ def _check_before_changes(cluster: Cluster, options: StartOptions) -> None:
         check_running_code(cluster, found, options)
 
 
+def _warn_about_ignored_actor_options(options: StartOptions) -> None:
+    wanted = options.spec_template.actor_options
+    if (
+        not (wanted or options.replaces_actor_options)
+        or (record := find_record(options.name, options.data_dir)) is None
+    ):
+        return
+    kept = record.template.actor_options
+    keys = {*wanted, *kept} if options.replaces_actor_options else wanted
+    if others := sorted(key for key in keys if kept.get(key) != wanted.get(key)):
+        log.warning(
+            f"{object_name_of(options.name)!r} keeps its stored actor options, which differ in {', '.join(others)}. To "
+            "change them, stop it and start it with ray_actor_options=, where {} stands for those of the class"
+        )
+
+
 def _warn_about_ignored_arguments(options: StartOptions) -> None:
     """Say where the call differs from the one that has started the running group."""
     name = object_name_of(options.name)
@@ -125,7 +143,7 @@ def _warn_about_ignored_arguments(options: StartOptions) -> None:
             running[setting], given[setting] = getattr(choices[0], setting), getattr(options.settings, setting)
     if record := find_record(options.name, options.data_dir):
         # ``allow_colocated`` also depends on who owns the Ray cluster.
-        given["placement"] = options.spec_template.placement
+        given["placement"] = placement_for(options.spec_template.placement, record.template.actor_options)
         running["placement"] = structs.replace(
             record.template.placement, allow_colocated=given["placement"].allow_colocated
         )

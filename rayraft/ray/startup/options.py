@@ -19,8 +19,9 @@ from rayraft.machine.ambient.output import log_levels
 from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.archive_state import ArchiveSettings
 from rayraft.machine.code.classes import attach_sources
-from rayraft.machine.user_class import unwrap_user_class
+from rayraft.machine.user_class import ray_remote_options, unwrap_user_class
 from rayraft.raft.types import Configuration
+from rayraft.ray.actor_options import choose_actor_options, placement_for
 from rayraft.ray.admin.archive import archive_of_shard
 from rayraft.ray.admin.cluster import Cluster
 from rayraft.ray.constructor_arguments import pickle_initial_class
@@ -64,6 +65,7 @@ class StartOptions:
     kwargs: Mapping[str, Any] = field(default_factory=dict)
     allow_changed_args: bool = False
     allow_ephemeral: bool = False
+    replaces_actor_options: bool = False  # the caller has passed ``ray_actor_options``
 
     @property
     def name(self) -> str:
@@ -90,6 +92,15 @@ class StartOptions:
 
     def with_template(self, **changes: Any) -> StartOptions:
         return replace(self, spec_template=replace(self.spec_template, **changes))
+
+    def with_actor_options(self, options: Mapping[str, Any], version: int) -> StartOptions:
+        placement = placement_for(self.spec_template.placement, options)
+        return self.with_template(actor_options=options, actor_options_version=version, placement=placement)
+
+    def with_stored_actor_options(self, stored: Mapping[str, Any], version: int) -> StartOptions:
+        """Return the options for a group that has these actor options. Only ``ray_actor_options`` replaces them."""
+        chosen = self.spec_template.actor_options if self.replaces_actor_options else stored
+        return self.with_actor_options(chosen, version + (chosen != stored))
 
     def for_shard(self, number: int) -> StartOptions:
         """Return the options for one shard of this object."""
@@ -130,12 +141,15 @@ def check_arguments(
     placement: Placement,
     settings: Settings | None,
     timeout_s: float,
+    ray_actor_options: Mapping[str, Any] | None = None,
 ) -> StartOptions:
     """Validate everything that can be checked without contacting a machine. Raises BadConfiguration."""
     settings = settings or Settings()
     if not isinstance(settings, Settings):
         raise BadConfiguration(f"settings must be a rayraft.Settings instance, not {settings!r}")
-    marked_methods(cls := unwrap_user_class(cls))
+    given, cls = cls, unwrap_user_class(cls)
+    marked_methods(cls)
+    actor_options = choose_actor_options(ray_remote_options(given), ray_actor_options)
     check_group_name(name)
     directory = resolve_data_dir(data_dir)
     if not isinstance(nodes, int) or nodes not in range(1, MAX_NODES + 1):
@@ -165,7 +179,9 @@ def check_arguments(
         data_dir=str(directory),
         log_levels=log_levels(),
     )
-    return StartOptions(template, cls, describe_class(cls), nodes, witnesses, settings, timeout_s=timeout_s)
+    options = StartOptions(template, cls, describe_class(cls), nodes, witnesses, settings, timeout_s=timeout_s)
+    options = replace(options, replaces_actor_options=ray_actor_options is not None)
+    return options.with_actor_options(actor_options, 1 if actor_options else 0)
 
 
 def resolve_data_dir(data_dir: object) -> Path:

@@ -27,7 +27,16 @@ from rayraft.ray.discovery.registry import find_record
 from rayraft.ray.formats.initial_class import may_replay_with
 from rayraft.ray.machines.disk_survey import Disk, DiskKind, DiskSurvey, NodeDirectory, alive_machines
 from rayraft.ray.machines.machine_tasks import submit_on_machine
-from rayraft.ray.machines.placement import Machine, Place, eligible_machines, plan
+from rayraft.ray.machines.placement import (
+    Machine,
+    Place,
+    Placement,
+    describe_missing_resources,
+    eligible_machines,
+    free_machines,
+    plan,
+    with_planned_nodes,
+)
 from rayraft.ray.machines.provisioning import MachineShortfall, explain_unusable_machines, wait_for_machines
 from rayraft.ray.machines.storage_checks import is_in_working_dir
 from rayraft.ray.machines.survey_tasks import survey
@@ -66,16 +75,27 @@ class StartPlan:
         return {spec.node_id: spec.home for spec in self.specs}
 
 
-def survey_when_ready(options: StartOptions) -> DiskSurvey:
-    """Call `survey_disks`, first waiting for any missing machines that may still join."""
-    surveys: list[DiskSurvey] = []
+def survey_when_ready(options: StartOptions, shards: int = 1) -> DiskSurvey:
+    """Call `survey_disks`, first waiting for any missing machines that may still join. New ``shards`` share them."""
+    surveys = [survey_disks(options)]
+    unchecked = [*surveys]
 
     def check() -> MachineShortfall:
-        surveys[:] = [survey_disks(options)]
-        return _machine_shortfall(options, surveys[0])
+        surveys[0] = unchecked.pop() if unchecked else survey_disks(options)
+        return _machine_shortfall(adopt_actor_options(options, surveys), surveys[0], shards)
 
-    wait_for_machines(object_name_of(options.name), options.spec_template.placement, check)
+    rules = adopt_actor_options(options, surveys).spec_template.placement
+    wait_for_machines(object_name_of(options.name), rules, check)
     return surveys[0]
+
+
+def adopt_actor_options(options: StartOptions, surveys: Iterable[DiskSurvey]) -> StartOptions:
+    """Apply the newest actor options on an object's disks, if it exists."""
+    disks = [disk for each in surveys for disk in each.disks_of_kind(DiskKind.MEMBER)]
+    newest = max(disks, key=lambda disk: disk.actor_options_version, default=None)
+    if newest is None:
+        return options
+    return options.with_stored_actor_options(newest.actor_options, newest.actor_options_version)
 
 
 def survey_disks(options: StartOptions) -> DiskSurvey:
@@ -83,6 +103,7 @@ def survey_disks(options: StartOptions) -> DiskSurvey:
 
     Raises DirectoryInUse if the group is running in another Ray cluster, and NoQuorum.
     """
+    options = options.with_actor_options({}, 0)  # only the disks show which ones apply
     session, name, rules = session_name(), options.name, options.spec_template.placement
     for _ in poll(DISK_RELEASE_TIMEOUT_SECONDS, pause=0.5):
         machines = alive_machines(rules.label)
@@ -167,13 +188,13 @@ def _all_disks_located(options: StartOptions, disk_survey: DiskSurvey) -> bool:
     )
 
 
-def _machine_shortfall(options: StartOptions, disk_survey: DiskSurvey) -> MachineShortfall:
+def _machine_shortfall(options: StartOptions, disk_survey: DiskSurvey, shards: int = 1) -> MachineShortfall:
     """Return the machines that the group still needs in order to bootstrap, or to resume with a majority."""
     rules, record = options.spec_template.placement, find_record(options.name, options.data_dir)
     if disk_survey.has_first_shard_directory and not is_shard(options.name):
         return MachineShortfall()  # each shard waits for its own machines
     if not disk_survey.preferred_disks_of_kind(DiskKind.MEMBER):
-        lack = MachineShortfall.for_new_nodes(options.nodes, disk_survey.machines, rules)
+        lack = MachineShortfall.for_new_nodes(options.nodes, disk_survey.machines, rules, shards=shards)
         has_existed = options.seed_disks is None and describe_earlier_data(options.name, options.data_dir, disk_survey)
         if has_existed or options.is_listed or not options.create:
             return lack._replace(
@@ -187,7 +208,23 @@ def _machine_shortfall(options: StartOptions, disk_survey: DiskSurvey) -> Machin
     present = len(places) - len(down)
     size = len(record.places) if record is not None else _expected_size(options, disk_survey)
     wanted = min(len(nodes) - present, max(0, size - present))
-    return MachineShortfall(min(wanted, max(0, majority(size) - present)), wanted, options.data_dir, down[::-1])
+    required = min(wanted, max(0, majority(size) - present))
+    awaits_resources = bool(_nodes_without_resources(places, disk_survey, rules))
+    return MachineShortfall(required, wanted, options.data_dir, down[::-1], awaits_resources)
+
+
+def _nodes_without_resources(places: Mapping[NodeId, Place], disk_survey: DiskSurvey, rules: Placement) -> list[NodeId]:
+    """Return the nodes whose machines are up, but cannot run their actors."""
+    needs = Placement(actor_resources=rules.actor_resources, actor_labels=rules.actor_labels, allow_colocated=True)
+    machines, nodes = disk_survey.machines, []
+    with_disks = {disk.node for disk in disk_survey.preferred_disks_of_kind(DiskKind.MEMBER)}
+    for node in sorted(places, key=lambda node: node not in with_disks):  # the others may be former members
+        place = places[node]
+        there = [machine for machine in machines if machine.is_at(place) and not machine.is_draining]
+        if there and not free_machines(there, needs, ()):
+            nodes.append(node)
+        machines = with_planned_nodes(machines, [place])
+    return nodes
 
 
 def _is_shard(options: StartOptions, disk_survey: DiskSurvey) -> bool:
@@ -209,6 +246,20 @@ def _expected_size(options: StartOptions, disk_survey: DiskSurvey) -> int:
 
 def _down_machines(places: Iterable[Place], disk_survey: DiskSurvey) -> list[Place]:
     return [place for place in places if not any(machine.is_at(place) for machine in disk_survey.machines)]
+
+
+def plan_shards(
+    groups: Sequence[StartOptions], surveys: Sequence[DiskSurvey], actions: Sequence[StartAction]
+) -> dict[str, StartPlan]:
+    """Call `plan_start` for each shard of an object, with the resources that the earlier ones leave."""
+    plans: dict[str, StartPlan] = {}
+    for options, found, action in zip(groups, surveys, actions, strict=True):
+        machines = found.machines
+        if options.spec_template.placement.actor_resources:
+            machines = with_planned_nodes(machines, [spec.home for each in plans.values() for spec in each.specs])
+        left = DiskSurvey(found.results_by_machine, machines, found.machines_without_rayraft)
+        plans[options.name] = plan_start(options, left, action)
+    return plans
 
 
 def plan_start(options: StartOptions, disk_survey: DiskSurvey, action: StartAction) -> StartPlan:
@@ -326,12 +377,23 @@ def _plan_resume(options: StartOptions, disk_survey: DiskSurvey) -> StartPlan:
     homeless = [
         node for node in nodes if node not in present and any(disk.node == node for disk in disk_survey.preferred_disks)
     ]
-    if homeless and len(present) < majority(min(_expected_size(options, disk_survey), len(nodes))):
+    quorum = majority(min(_expected_size(options, disk_survey), len(nodes)))
+    if homeless and len(present) < quorum:
         raise _no_machine_error(options, homeless, disk_survey)
     absent = {node: "its disk was not found, and no machine is free" for node in nodes if node not in places}
     absent |= dict.fromkeys(homeless, "no free machine allowed by the placement has its disk")
+    starved = _nodes_without_resources(places, disk_survey, template.placement)
+    if starved and len({*present} - {*starved}) < quorum:
+        raise NotEnoughMachines(
+            f"nodes {starved} of {options.name!r} cannot start where their disks are: "
+            f"{describe_missing_resources(disk_survey.machines, template.placement)}. Once it runs, "
+            "cluster.replace_node(node, machine=...) moves a node"
+        )
     specs = []
     for node, place in places.items():
+        if node in starved:
+            absent[node] = f"its machine {place} cannot supply its actor options"
+            continue
         spec = _node_spec(template, node, place, disk_survey)
         if not any(machine.is_at(place) for machine in disk_survey.machines):
             absent[node] = f"its machine {place} is down"

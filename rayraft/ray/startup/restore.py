@@ -35,6 +35,7 @@ from rayraft.ray.admin.backup import local_backup
 from rayraft.ray.admin.cluster import Cluster
 from rayraft.ray.admin.upgrades import non_witness_members
 from rayraft.ray.discovery.names import SHARD_DIRECTORY_PREFIX, object_name_of, shard_number_of
+from rayraft.ray.discovery.registry import find_record
 from rayraft.ray.machines.placement import PlacementLike, placement_of
 from rayraft.ray.process.backup_source import CHUNK_BYTES
 from rayraft.ray.session import ensure_ray
@@ -73,6 +74,7 @@ def restore(
     args: Sequence[Any] = (),
     kwargs: Mapping[str, Any] | None = None,
     placement: PlacementLike = None,
+    ray_actor_options: Mapping[str, Any] | None = None,
     allow_colocated: bool = False,
     allow_ephemeral: bool = False,
     supervise: bool = True,
@@ -111,7 +113,9 @@ def restore(
 
     def options_for(cls: Any, args: Sequence[Any], kwargs: Mapping[str, Any] | None) -> StartOptions:
         rules = placement_of(placement, allow_colocated=allow_colocated)
-        options = check_arguments(cls, name, nodes, witnesses, data_dir, args, kwargs, rules, settings, timeout)
+        options = check_arguments(
+            cls, name, nodes, witnesses, data_dir, args, kwargs, rules, settings, timeout, ray_actor_options
+        )
         options = replace(options, allow_ephemeral=allow_ephemeral)
         return replace(options.with_archive(archive), supervise=supervise, start_timeout_s=start_timeout)
 
@@ -126,6 +130,10 @@ def restore(
             options = options_for(machine, (), None)
         if args or kwargs:
             check_restored_arguments(_archived_class(first_url, restore_at), options.cls, args, kwargs or {})
+        ensure_ray()
+        head = open_chain(first_url).head()
+        if head and (record := find_record(head.group)) and record.cluster_id == head.cluster_id:
+            options = _inheriting_actor_options(options, record.template.actor_options)
         upgrade = machine is not None
         handle = _restore_archive(replace(options, restore_from=url, restore_at=restore_at, upgrade=upgrade), shards)
         return cast("typed_handles.Handle", handle)
@@ -134,6 +142,13 @@ def restore(
     with local_backup(path) as local:
         handle = _restore_backup(Path(local).expanduser(), machine, args, kwargs, shards, options_for)
     return cast("typed_handles.Handle", handle)
+
+
+def _inheriting_actor_options(options: StartOptions, original: Mapping[str, Any]) -> StartOptions:
+    """A restored group gets the actor options of its ``original``, unless the caller or the given class has any."""
+    if options.replaces_actor_options or options.spec_template.actor_options or not original:
+        return options
+    return options.with_actor_options(original, 1)
 
 
 def _archived_class(url: str, time: float | None) -> bytes:
@@ -194,6 +209,7 @@ def _restore_backup(
     sharded = path.is_dir() or shards is not None or path == backup_files(path.parent, 1)[0]
     given = None if machine is None else options_for(machine, args, kwargs)
     options = _options_for_backup(header, path, given, options_for)
+    options = _inheriting_actor_options(options, header.actor_options)
     machine = options.cls
     check_restored_arguments(header.machine, machine, args, kwargs or {})
 

@@ -47,6 +47,7 @@ def start[Instance](
     args: Sequence[Any] = (),
     kwargs: Mapping[str, Any] | None = None,
     placement: PlacementLike = None,
+    ray_actor_options: Mapping[str, Any] | None = None,
     allow_colocated: bool = False,
     allow_ephemeral: bool = False,
     allow_changed_args: bool = False,
@@ -67,7 +68,7 @@ def start[Instance](
 
     Args:
         machine: Your class. Clients call its public methods; see `command` and `query`. Type checkers treat the
-            handle as an instance of it; see `Replicated`. ``@ray.remote`` on the class is ignored.
+            handle as an instance of it; see `Replicated`. ``@ray.remote`` may stay on the class.
         name: The name of the group in the Ray cluster.
         shards: The number of shards, each a group with its own nodes, for higher throughput. The methods must then
             declare which shard a call goes to; see `command`. With None, an existing object keeps its shards, and a new
@@ -81,6 +82,9 @@ def start[Instance](
             created with, whatever their type. It does not compare locks, handles, iterators and random generators.
         kwargs: Keyword arguments for ``__init__``.
         placement: The machines to use, as a list, ``["m1", "m2"]``, or as required labels, ``{"disk": "ssd"}``.
+        ray_actor_options: Ray options for each node: ``num_cpus``, ``num_gpus``, ``memory``, ``resources``,
+            ``accelerator_type``, ``label_selector`` and ``runtime_env``. They replace those of ``@ray.remote`` on the
+            class, whose ``num_cpus`` is ignored. With None, an existing group keeps the options that it has stored.
         allow_colocated: Whether nodes may share a machine if there are too few. This is always allowed in a local Ray
             cluster that this program started, also in its tasks and actors.
         allow_ephemeral: Whether a new group without an archive may use storage that will be deleted, such as an
@@ -104,7 +108,7 @@ def start[Instance](
     Raises:
         BadConfiguration: An argument is invalid, ``args`` have changed, or a new group's storage is not permanent.
         ClassNotLoadable: A machine lacks a module that the class needs.
-        NotEnoughMachines: There are fewer machines than nodes, and the autoscaler did not add enough in time.
+        NotEnoughMachines: Machines or their resources are missing, and the autoscaler did not add enough in time.
         NoSuchGroup: The group has no data, and ``create`` is False.
         WrongDirectory: ``data_dir`` belongs to another group, or other users can write to a node's directory.
         LostDisk: A majority of the disks are missing, or the group existed before and no disk was found.
@@ -121,7 +125,9 @@ def start[Instance](
     timeout, start_timeout = to_seconds(timeout), to_seconds(start_timeout)
     rules = placement_of(placement, allow_colocated=allow_colocated)
     args, kwargs = resolve_references(args, kwargs, start_timeout)
-    options = check_arguments(machine, name, nodes, witnesses, data_dir, args, kwargs, rules, settings, timeout)
+    options = check_arguments(
+        machine, name, nodes, witnesses, data_dir, args, kwargs, rules, settings, timeout, ray_actor_options
+    )
     options = replace(options, supervise=supervise, start_timeout_s=start_timeout, upgrade=upgrade, create=create)
     options = replace(options, allow_ephemeral=allow_ephemeral)
     options = replace(options, args=args, kwargs=kwargs, allow_changed_args=allow_changed_args)
