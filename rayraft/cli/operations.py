@@ -211,7 +211,7 @@ def start(
     address: RayAddressOption = None,
     timeout: TimeoutOption = 120.0,
 ) -> None:
-    """Resume a stopped group from its data and its stored class.
+    """Resume a stopped group from its data, with its stored class and actor options.
 
     It gets the settings and the placement that it last had in this Ray cluster. In another Ray cluster, pass
     --data-dir; it then gets the defaults. The packages that its class imports must be installed here and on its

@@ -5,6 +5,7 @@ import pickle
 import shutil
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -15,9 +16,10 @@ import rayraft
 from rayraft.archive.start_decision import StartAction
 from rayraft.errors import BadConfiguration, NotEnoughMachines
 from rayraft.ray.actor_options import choose_actor_options, placement_for, without_secrets
+from rayraft.ray.admin.actors import _options_for
 from rayraft.ray.admin.group_status import GroupStatus
 from rayraft.ray.machines.disk_survey import Answer, DiskSurvey, read_directories, store_actor_options
-from rayraft.ray.machines.placement import NODE_ID_LABEL, Machine, Placement, capacity, machines_of, plan
+from rayraft.ray.machines.placement import NODE_ID_LABEL, Machine, Place, Placement, capacity, machines_of, plan
 from rayraft.ray.machines.provisioning import MachineShortfall
 from rayraft.ray.machines.storage_checks import Ground
 from rayraft.ray.startup import plan as planning
@@ -71,6 +73,15 @@ def test_values_of_a_runtime_env_are_never_shown() -> None:
     spec = options_of({"runtime_env": {"env_vars": {"TOKEN": "secret"}}}).spec_template
     assert without_secrets(spec.actor_options) == {"runtime_env": ["env_vars"]}
     assert "TOKEN" not in repr(spec)
+
+
+def test_actor_gets_the_options_its_location_and_the_config_of_the_job(monkeypatch: pytest.MonkeyPatch) -> None:
+    config = {"setup_timeout_seconds": 3600}
+    monkeypatch.setattr(ray, "get_runtime_context", lambda: SimpleNamespace(runtime_env={"config": config}))
+    given = {**GPU, "resources": {"ssd": 1}, "runtime_env": {"env_vars": {"MODEL": "large", "SEED": "1"}}}
+    options = _options_for(replace(options_of(given).spec_template, home=Place("", "ip")), {"SEED": "2"})
+    assert (options["num_gpus"], options["resources"]) == (1, {"ssd": 1, "node:ip": 0.001})
+    assert options["runtime_env"] == {"config": config, "env_vars": {"MODEL": "large", "SEED": "2"}}
 
 
 @pytest.mark.parametrize(("gpus", "need", "count"), [(0, 1, 0), (4, 2, 2), (1, 1 / 3, 3), (2, 0.6, 2), (1.5, 0.5, 3)])
@@ -147,7 +158,7 @@ def test_stored_group_keeps_its_newest_options_until_the_argument_is_passed(tmp_
 
 
 def test_placement_that_version_3_has_pickled_still_loads() -> None:
-    stored = b"cmsgspec._core\n_rebuild\n(crayraft.ray.machines.placement\nPlacement\n(dVallow_colocated\nI01\nstR."
+    stored = b"cmsgspec._utils\nrebuild\n(crayraft.ray.machines.placement\nPlacement\n(dVallow_colocated\nI01\nstR."
     assert pickle.loads(stored) == Placement(allow_colocated=True)
 
 

@@ -3,13 +3,14 @@
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from rayraft.ray.admin.deadlines import deadline
 from rayraft.ray.machines import autoscaler, provisioning
 from rayraft.ray.machines.autoscaler import AutoscalerStatus, MachineRequest, SharedMachineRequest
-from rayraft.ray.machines.placement import Placement
+from rayraft.ray.machines.placement import NODE_ID_LABEL, Placement
 from rayraft.ray.machines.provisioning import MachineShortfall, wait_for_machines
 
 
@@ -87,3 +88,31 @@ def test_wait_for_machines_keeps_waiting_if_machines_are_lost_during_its_grace_p
     with deadline(3600):
         wait_for_machines("kv", Placement(), script.__next__, lambda _: None)
     assert not list(script), "the wait ended early"
+
+
+def test_placeholder_gives_up_the_resources_of_its_machine_until_that_is_lost(
+    cluster: FakeRay, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fake = Mock(nodes=cluster.nodes, **{"get.return_value": "new", "wait.return_value": ([], [])})
+    alive: list[Any] = []
+
+    def create(label_selector: dict[str, str], **_: Any) -> Any:
+        actor = SimpleNamespace(__ray_call__=SimpleNamespace(remote=lambda _: object()), selector=label_selector)
+        alive.append(actor)
+        return SimpleNamespace(remote=lambda: actor)
+
+    fake.remote.return_value.return_value.options, fake.kill = create, alive.remove
+    monkeypatch.setattr(autoscaler, "ray", fake)
+    request = MachineRequest()
+    request.submit([{}, {}], {"GPU": 1})
+    assert fake.remote.call_args.kwargs["num_gpus"] == 1
+
+    cluster.up.add("new")
+    fake.wait.side_effect = lambda calls, **_: (calls[:1], calls[1:])
+    request.release_resources()
+    assert ["new" in actor.selector[NODE_ID_LABEL] for actor in alive] == [True]
+
+    cluster.up.remove("new")
+    fake.wait.side_effect = None
+    request.release_resources()
+    assert len(alive) == request.count == 2

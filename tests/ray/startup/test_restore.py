@@ -52,7 +52,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[type]:
         return SimpleNamespace(close=lambda: None, cluster=SimpleNamespace(found=None))
 
     # The classes here have no methods.
-    template = SimpleNamespace(machine=b"")
+    template = SimpleNamespace(machine=b"", actor_options={})
     monkeypatch.setattr(restore, "check_arguments", lambda cls, *_: StartOptions(template, cls, None, 3, 0))
     monkeypatch.setattr(restore, "start_object", start)
     monkeypatch.setattr(restore, "_successor_id", lambda *_: "new")  # it would start Ray
