@@ -57,7 +57,7 @@ class Counter:
 
 def test_ray_remote_actor_class_is_unwrapped_to_the_user_class() -> None:
     assert unwrap_user_class(Counter)().add() == 1
-    assert find_class(f"{__name__}:Counter") is unwrap_user_class(Counter)
+    assert find_class(f"{__name__}:Counter") is Counter  # `restore` needs its options
 
 
 def test_class_rename_decorator_can_be_applied_on_top_of_ray_remote() -> None:
