@@ -109,6 +109,8 @@ def wait_for_machines(
             ):
                 check()  # machines may have joined since the last check
                 return
+    if rules.actor_resources:  # the request may have held them until now
+        _check_after_release(check)
 
 
 def _check_after_release(check: Callable[[], MachineShortfall]) -> MachineShortfall:
