@@ -101,6 +101,8 @@ def wait_for_machines(
                 end = (
                     latest_end if shortfall.required_count else min(end, time.monotonic() + LATE_MACHINE_GRACE_SECONDS)
                 )
+            if shortfall.awaits_resources and nodes - initial:  # a placeholder may still hold those of a new machine
+                continue
             coming = shortfall.desired_count - (rejected := request.rejected_count())
             if rejected:  # a machine that has arrived is no longer coming, even if it did not reduce the shortfall
                 coming = min(coming, request.count - rejected - len(nodes - initial))
