@@ -410,7 +410,7 @@ def describe_missing_resources(machines: Iterable[Machine], rules: Placement) ->
             for name in rules.actor_resources
         ]
         parts += [f"{key}={machine.labels.get(key, '(unset)')}" for key in rules.actor_labels]
-        parts += [f"before {machine.planned_nodes} nodes of other shards"] if machine.planned_nodes > 0 else []
+        parts += [f"nodes of other shards to fit: {machine.planned_nodes}"] if machine.planned_nodes > 0 else []
         return f"{machine.name}{' (draining)' * machine.is_draining} has {', '.join(parts)}"
 
     less: dict[str, Any] = {key: 0 for key, name in RESOURCE_OF_OPTION.items() if name in rules.actor_resources}
