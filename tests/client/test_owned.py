@@ -48,6 +48,16 @@ def test_subclass_of_the_store_gets_the_owner_in_inherited_and_overridden_writes
         assert dict(registry.scan()) == dict.fromkeys("abcd", rayraft.this_process())
         with pytest.raises(rayraft.BadCall, match="this_process"):
             registry.register("e", owned=True)
+        assert not registry.contains("e")
+
+
+def test_refused_write_has_no_effect(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(APPLY_CONTEXT, "rules", OWNED_KEY_RULES)
+    monkeypatch.setattr(APPLY_CONTEXT, "time", 0)
+    machine = ObjectMachine(Registry)
+    calls = [("register", ("a", True)), ("commit", ({}, {}, {"b": 1}, [], {"b": (None, True)}))]
+    machine.apply(pack_calls([encode_call("follow", (), {}), *(encode_call(*call, {}) for call in calls)]))
+    assert machine.instance.obj.count() == 0
 
 
 def test_older_entry_with_a_key_that_has_no_owner_replays_as_it_ran(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -298,11 +298,6 @@ def test_progress_tracker_hands_out_only_items_from_its_current_item_list(group:
     assert work_off(group, third, set()) == ["broken"]
 
 
-@pytest.mark.xfail(
-    strict=True,
-    raises=AssertionError,
-    reason="Ledger.done keeps one list for each part, so a plan does not supersede the part's other lists",
-)
 def test_progress_list_supersedes_a_list_with_which_it_shares_only_a_done_part(processes: Processes) -> None:
     _, ann = processes.new()
     first = rayraft.Progress(ann, "w", items=["shared"])
@@ -310,6 +305,16 @@ def test_progress_list_supersedes_a_list_with_which_it_shares_only_a_done_part(p
     first.cancel("shared")  # a cancelled part counts as done
     rayraft.Progress(ann, "w", items=["shared", "removed"]).plan()
     rayraft.Progress(ann, "w", items=["shared"]).plan()
+    assert rayraft.Progress(ann, "w").take() is None
+
+
+def test_part_that_is_done_after_a_second_plan_belongs_to_that_list(processes: Processes) -> None:
+    _, ann = processes.new()
+    rayraft.Progress(ann, "w", items=["shared"]).plan()
+    rayraft.Progress(ann, "w", items=["shared", "removed"]).plan()
+    rayraft.Progress(ann, "w").cancel("shared")
+    rayraft.Progress(ann, "w", items=["shared", "new"]).plan()
+    assert rayraft.Progress(ann, "w").cancel("new")
     assert rayraft.Progress(ann, "w").take() is None
 
 

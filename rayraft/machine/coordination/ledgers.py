@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Iterable, Sequence
 from heapq import heappop, heappush
 from itertools import chain
 from operator import itemgetter
@@ -52,7 +52,7 @@ class Ledger(PartValues, dict=True):
     """
 
     doing: TicketIndex[Part] = {}  # type: ignore[assignment]  # by ticket
-    done: dict[Hashable, str | None] = {}  # part -> one of the lists that contained it
+    done: dict[Hashable, str | None] = {}  # part -> its `_newest` list
     todo: dict[str, Todo] = {}  # by list
     workers: TicketIndex[Worker] = {}  # type: ignore[assignment]  # waiting workers
     away: dict[Hashable, tuple[int, ListNames]] = {}  # neither pending nor done: (attempt count, lists)
@@ -91,6 +91,7 @@ class Ledger(PartValues, dict=True):
                 for each in sorted((lists.keys() & index.current) - {name}):
                     index.supersede(each)
             if key in self.done:
+                self.done[key] = self._newest([*lists, name])
                 continue
             self._keep_value(key, value)
             if name in lists:
@@ -108,6 +109,10 @@ class Ledger(PartValues, dict=True):
         if key in self.done:
             return {self.done[key] or SHARED: None}
         return self.away[key][1] if key in self.away else self._index.pending.get(key, {})
+
+    def _newest(self, lists: Iterable[str]) -> str:
+        """Return the list that the next one with the same part must supersede. It has superseded the others."""
+        return max(lists, key=lambda name: (name in self._index.current, name != SHARED))
 
     def _lists(self, name: str | None) -> set[str]:
         """Return the work lists that a worker takes items from: ``name``, or all current lists if it is None."""
@@ -210,7 +215,7 @@ class Ledger(PartValues, dict=True):
     def _mark_done(self, key: Hashable) -> None:
         _, lists = self.away.pop(key)
         self._index.mark(key, lists, away=False, awaited=False)
-        self.done[key] = next(iter(lists))
+        self.done[key] = self._newest(lists)
         self.values.pop(key, None)
         self.failures.pop(key, None)
 
