@@ -12,7 +12,7 @@ from rayraft.lab.simulation.machines import INITIAL_SHARDS, MODULES, POISON, Nee
 from rayraft.lab.simulation.node import ClientCall, RequestKind
 from rayraft.lab.simulation.plan import Feature, random_stream
 from rayraft.lab.simulation.world import World
-from rayraft.machine.calls import decode_results, encode_call
+from rayraft.machine.calls import Raised, decode_results, encode_call
 from rayraft.machine.code.classes import pack_class
 from rayraft.machine.objects import UPGRADE_COMMAND
 from rayraft.machine.sharding.routes import slot_for_key
@@ -177,7 +177,6 @@ class SessionClient[Purpose]:
         status, body = Status(data[0]), data[1:]
         if status is Status.OK:
             del self._pending_requests[key]
-            self.world.trace.hash_bytes(data)
             self._on_success(request, body)
         elif status is Status.TOO_STALE and request.attempt >= MAX_STALE_READ_ATTEMPTS:
             del self._pending_requests[key]
@@ -218,6 +217,8 @@ class SessionClient[Purpose]:
             self.read += 1
             self.world.trace.event_counts[f"reads: {request.consistency.name.lower()}"] += 1
         results = decode_results(body)
+        if Raised not in map(type, results):  # a traceback quotes only the files that this process happens to have read
+            self.world.trace.hash_bytes(body)
         is_durable = request.consistency is None and (request.is_archived or not self.world.plan.has(Feature.ARCHIVE))
         self.history.end(request.recorded, results, is_durable=is_durable)
         self._on_results(request.purpose, results)
