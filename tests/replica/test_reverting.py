@@ -36,6 +36,9 @@ class Bank:
         self.rows: Any = {}
         self.weights = numpy.zeros(100_000)
 
+    def __rayraft_split__(self) -> dict[str, Any]:
+        return {"weights": self.weights}
+
     @rayraft.command(key="user")
     def deposit(self, user: str, amount: int) -> tuple[int, float]:
         self.rows.setdefault(user, []).append((amount * OUTSIDE["rate"], time.time(), uuid.uuid4()))
@@ -245,6 +248,9 @@ def test_dry_runs_have_no_outside_effect_and_end_when_calls_are_correct(
 @rayraft.by_key("rows")
 class CountingBank(Bank):
     attempts: ClassVar[list[str]] = []
+
+    def __rayraft_split__(self) -> dict[str, Any]:
+        return super().__rayraft_split__() | {"attempts": []}
 
     @rayraft.command(key="user")
     def transfer(self, user: str, target: str) -> int:  # type: ignore[override]

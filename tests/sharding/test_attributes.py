@@ -1,12 +1,15 @@
 """What added and removed shards do with the class, and with the attributes that are not partitioned by key."""
 
 import threading
+from contextlib import AbstractContextManager
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 import rayraft
 from rayraft import BadCall, BadConfiguration
+from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.calls import BROADCAST_CALL, encode_call
 from rayraft.machine.code.callers import CallerVersions
 from rayraft.machine.code.classes import pack_class
@@ -15,11 +18,17 @@ from rayraft.machine.sharding.attributes.commands import MERGE_ATTRIBUTES, SEED_
 from rayraft.machine.sharding.manifest import decode_manifest
 from rayraft.machine.sharding.moves.commands import BEGIN_SENDING, DECIDE_MOVE
 from rayraft.machine.sharding.shard import THIS_SHARD_ONLY
+from rayraft.machine.wire.requests import UNLISTED_RULES
 from rayraft.sharding import transfer
 from tests.machine.shards import Shards
 from tests.machine.support import run
 
 KEYS = [f"customer-{number}" for number in range(12)]
+
+
+def under_old_rules() -> AbstractContextManager[Any]:
+    """Run commands as 3.0 did, which let them change the undeclared attributes of a shard."""
+    return patch.object(APPLY_CONTEXT, "rules", UNLISTED_RULES)
 
 
 class Object(Shards):
@@ -182,7 +191,8 @@ def test_shrink_is_refused_by_name_before_keys_move() -> None:
 def test_shrink_is_refused_if_attributes_change_after_it_began(splits: bool) -> None:
     shards = Object(shop(merges=False, splits=splits), 2)
     steps = shards.until(1, BEGIN_SENDING)
-    run(shards.machines[1], "order", next(key for key in KEYS if shards.owner(key) is None))
+    with under_old_rules():
+        run(shards.machines[1], "order", next(key for key in KEYS if shards.owner(key) is None))
     with pytest.raises(BadCall, match=r"(?s)Shop\.orders.*reshard\(2\)"):
         list(steps)
     shards.reshard(2)

@@ -7,7 +7,7 @@ import pytest
 
 from rayraft import BadCall
 from rayraft.machine.sharding.moves.commands import BEGIN_SENDING
-from tests.sharding.test_attributes import KEYS, Object
+from tests.sharding.test_attributes import KEYS, Object, under_old_rules
 
 SOURCE = """
 import collections, decimal, os, threading, rayraft
@@ -79,7 +79,8 @@ def test_printed_hooks_keep_a_counter_and_a_setting(kind: str, before: int, afte
     shards = Object(shop(init, order), before)
     for number in range(before):
         shards.tell(number, "set_fee", 3)
-    shards.order_all()
+    with under_old_rules():
+        shards.order_all()
     message = refusal(shards, after)
     assert "with Shop.fee, Shop.x:" in message
     shards.upgrade(shop(init, order, code_in(message)))
@@ -118,7 +119,8 @@ def test_change_by_an_earlier_class_counts() -> None:
 
 def test_change_on_any_shard_counts() -> None:
     shards = Object(shop("self.x = 0", "self.x += 1"), 2)
-    shards.call("order", next(key for key in KEYS if shards.owner(key) is shards.machines[1]))
+    with under_old_rules():
+        shards.call("order", next(key for key in KEYS if shards.owner(key) is shards.machines[1]))
     assert "with Shop.x:" in refusal(shards, 3)
 
 
@@ -135,7 +137,8 @@ def test_merge_hook_names_only_the_attributes_that_it_uses() -> None:
     parts = "self.x = self.y = 0", "self.x += 1; self.y += 2"
     hook = "    def __rayraft_merge__(self, other):\n        self.x += other.x\n"
     shards = Object(shop(*parts, hook), 2)
-    shards.order_all()
+    with under_old_rules():
+        shards.order_all()
     assert "with Shop.x, Shop.y:" in refusal(shards, 3)
     assert "with Shop.y:" in refusal(shards, 1)
     shards.upgrade(shop(*parts, hook + "        self.y += other.y"))
@@ -150,10 +153,12 @@ def test_attribute_that_first_changes_between_two_moves_stops_the_reshard() -> N
     moves = (step for step in steps if step.method == BEGIN_SENDING)
     next(moves)
     next(moves)
-    assert shards.order_all() == {1}
+    with under_old_rules():
+        assert shards.order_all() == {1}
     with pytest.raises(BadCall, match=r"with Shop\.x:"):
         list(steps)
-    assert shards.order_all() == {2}
+    with under_old_rules():
+        assert shards.order_all() == {2}
     shards.upgrade(shop(*parts, "Shop = rayraft.by_key('rows', 'x')(Shop)"))
     shards.reshard(2)
     assert shards.order_all() == {3}

@@ -19,8 +19,9 @@ def by_key[Class: type](*attributes: str) -> Callable[[Class], Class]:
             self.money = {}
     ```
 
-    `rayraft.start(..., shards=4)` shards an object by key. This decorator lets the keys move between shards later. See
-    ``handle.cluster.reshard``. A row moves with its own key, or with the first item of a tuple.
+    `rayraft.start(..., shards=4)` shards an object by key. Its keyed commands may change only these attributes, and
+    those that ``__rayraft_split__`` returns. In ``handle.cluster.reshard``, a row moves with its own key, or with the
+    first item of a tuple.
     """
     if not attributes or not all(isinstance(name, str) for name in attributes):
         raise BadConfiguration(f'by_key takes attribute names, as in @rayraft.by_key("money"), not {attributes!r}')

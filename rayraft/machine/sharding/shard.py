@@ -97,6 +97,7 @@ class Shard:
         "per_key_attributes",
         "request",
         "row_index",
+        "split_attributes",
         "stray_write",
         "table",
         "trimmed_version",
@@ -115,8 +116,10 @@ class Shard:
         self.fragments: dict[int, dict[int, bytes]] = stored.get("fragments", {})  # of pages, by checksum and position
         # A `StrayWrite`. Nodes need not agree on it, because earlier versions found some by sampling.
         self.stray_write: tuple[Any, ...] | None = stored.get("stray")
-        # Those outside `by_key` that commands of the current class have indexed with their routing key.
+        # Those outside `by_key` that commands of the current class have indexed with their routing key, under 3.0.
         self.per_key_attributes: list[str] = list(stored.get("per_key", ()))
+        # Those that keyed commands of the current class have changed, and that its split hook names.
+        self.split_attributes: list[str] = list(stored.get("split", ()))
         self.row_index: Any = None  # a `RowIndex`, during a reshard
         # The routing table (`rayraft.machine.sharding.routing_table`); first shard only.
         self.table: bytes = stored.get("table", b"")
@@ -144,6 +147,7 @@ class Shard:
             state["trimmed"] = self.trimmed_version
         optional: dict[str, Any] = {"table": self.table, "fragments": self.fragments, "stray": self.stray_write}
         optional |= {"request": self.request, "holds": self.holds, "per_key": self.per_key_attributes}
+        optional["split"] = self.split_attributes
         return state | {name: value for name, value in optional.items() if value}
 
     def summary(self) -> dict[str, Any]:

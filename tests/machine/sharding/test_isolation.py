@@ -55,6 +55,9 @@ class Bank:
         self.fees = 0
         self.audit: list[Any] = []
 
+    def __rayraft_split__(self) -> dict[str, Any]:
+        return {"fees": 0, "audit": []}
+
     @rayraft.command(key="user")
     def change(self, user: str) -> Any:
         return ACTIONS[-1](self)

@@ -1,4 +1,4 @@
-"""A shard refuses a write for another shard in per-key data that `by_key` omits, but not in its own data."""
+"""In an entry of 3.0, a shard refuses a write for another shard in per-key data that `by_key` omits."""
 
 from collections import Counter, defaultdict
 from functools import partial
@@ -13,14 +13,18 @@ from rayraft.machine.code.classes import pack_class
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.sharding.routes import initial_shard_for_key
 from rayraft.machine.timer_calls import FIRE_TIMER_COMMAND
-from rayraft.machine.wire.requests import ISOLATION_RULES
+from rayraft.machine.wire.requests import ISOLATION_RULES, UNLISTED_RULES
 from tests.machine.sharding.test_isolation import ANN, FAR, NEAR, run_or_revert
 from tests.machine.shards import Shards
 from tests.machine.support import run
 
-pytestmark = pytest.mark.usefixtures("latest_rules")
 MAPPINGS = [dict, partial(defaultdict, int), Counter, rayraft.DiskDict]
 OWN_NUMBER, FAR_NUMBER = (next(n for n in range(20) if initial_shard_for_key(n, 2) == shard) for shard in (0, 1))
+
+
+@pytest.fixture(autouse=True)
+def _old_rules(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(APPLY_CONTEXT, "rules", UNLISTED_RULES)
 
 
 class Bank:

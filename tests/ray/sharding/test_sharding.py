@@ -21,6 +21,7 @@ from tests.ray.sharding.support import options
 __all__ = ["options"]  # fixtures
 
 
+@rayraft.by_key("money")
 class Bank:
     def __init__(self, gift: int = 0) -> None:
         self.gift = gift

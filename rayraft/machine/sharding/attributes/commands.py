@@ -85,7 +85,7 @@ class AttributeCommands:
 
     1. A vacant shard owns no slots, and nothing in its object is needed. Only a shard without slots is seeded.
     2. The attributes of a drained shard are merged once, if and only if its last move succeeds.
-    3. Constructors and the split hook run only in queries, so no command's outcome depends on them.
+    3. Constructors and the split hook run only in queries, so no outcome of these commands depends on them.
     """
 
     def __init__(self, instance: Instance, mover: Mover, inspector: ShardInspector) -> None:

@@ -29,17 +29,16 @@ from rayraft.machine.pickling.state import (
 )
 from rayraft.machine.pickling.unpickling import loads
 from rayraft.machine.sharding.attributes.parts import ATOMS, is_user_defined, outer_parts
-from rayraft.machine.sharding.moves.partitions import containers_of, is_key_value
+from rayraft.machine.sharding.moves.partitions import KEY_VALUE_METADATA, containers_of, is_key_value
 
 MISSING: Final[Any] = object()  # the value of an attribute that is not set
-_KEY_VALUE_METADATA: Final = ("_keys", "_notes")  # these move with the keys
 _unfinalized: Final[list[Any]] = []  # emptied copies, whose ``__del__`` would release what the original still uses
 
 
 def other_attributes(obj: Any) -> dict[str, Any]:
     """Return the attributes that do not move with keys."""
     cls: type = type(obj)
-    excluded = {*containers_of(obj), *query_only_cached_properties(cls), *_KEY_VALUE_METADATA * is_key_value(obj)}
+    excluded = {*containers_of(obj), *query_only_cached_properties(cls), *KEY_VALUE_METADATA * is_key_value(obj)}
     return {name: each for name, each in attributes_of(obj).items() if not (name in excluded or name.startswith("__"))}
 
 

@@ -2,5 +2,5 @@
 
 Start with `calls`, which decides what a call may touch. `interception` reports its accesses to a container, and
 `foreign_rows` finds changes in place. `refusals` lets a replay leave out a command that was refused halfway.
-`unlisted` watches the containers that `by_key` omits.
+`undeclared` finds changes to the attributes that the class does not declare.
 """

@@ -18,12 +18,13 @@ from typing import Any, Final
 
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.code.layout import attributes_of
+from rayraft.machine.hashing.content import content_digest
 from rayraft.machine.sharding.isolation.interception import SCALAR_TYPES
 from rayraft.machine.wire.requests import FOREIGN_ROW_LIMIT_RULES
 
 MAX_ITEMS: Final = 5_000  # per row; of the containers beyond that, only the length is compared
 MAX_ARRAY_BYTES: Final = 256 << 10
-_CONTAINERS: Final = dict, list, tuple, deque, set
+CONTAINERS: Final = dict, list, tuple, deque, set
 # The objects of these packages, such as loggers, threads and handles, are not data, and other threads may use them.
 _INFRASTRUCTURE: Final = sys.stdlib_module_names - {"collections", "types", "queue"} | {"ray", "rayraft"}
 
@@ -35,6 +36,11 @@ def is_same(old: Any, new: Any) -> bool:
     return old is new or (type(old) in SCALAR_TYPES and type(old) is type(new) and repr(old) == repr(new))
 
 
+def is_equal(old: Any, new: Any) -> bool:
+    """Return whether a value has kept its content, since a command may rebuild a container from copies."""
+    return is_same(old, new) or content_digest(old) == content_digest(new)
+
+
 class _Image:
     """What one object holds, without the content of the objects in it. No method of a subclass runs."""
 
@@ -42,11 +48,11 @@ class _Image:
 
     def __init__(self, value: Any, max_items: float) -> None:
         cls: type = type(value)
-        kind, has_fields = _layout(cls)
+        kind, has_fields = layout(cls)
         self.value = value
         self.fields = attributes_of(value) if has_fields else {}
-        self.size = kind.__len__(value) if kind in _CONTAINERS else 0
-        self.items = _items_of(value, kind) if kind is not None and self.size <= max_items else None
+        self.size = kind.__len__(value) if kind in CONTAINERS else 0
+        self.items = items_of(value, kind) if kind is not None and self.size <= max_items else None
 
     def parts(self) -> list[Any]:
         return [part for part in chain(self.fields.values(), self.items or ()) if type(part) not in SCALAR_TYPES]
@@ -110,10 +116,10 @@ def _walk(roots: list[Any], seen: set[int], max_items: float) -> Iterator[_Image
 
 
 @cache
-def _layout(cls: type) -> tuple[Any, bool]:
+def layout(cls: type) -> tuple[Any, bool]:
     """Return the container or array that a class derives from, if any, and whether its attributes are data."""
     arrays = getattr(sys.modules.get("numpy"), "ndarray", None), getattr(sys.modules.get("torch"), "Tensor", None)
-    kinds = *_CONTAINERS, bytearray, array, *filter(None, arrays)
+    kinds = *CONTAINERS, bytearray, array, *filter(None, arrays)
     kind = next((kind for kind in kinds if issubclass(cls, kind)), None)
     module = str(cls.__module__)
     is_infrastructure = module.partition(".")[0] in _INFRASTRUCTURE and not module.startswith(
@@ -122,11 +128,11 @@ def _layout(cls: type) -> tuple[Any, bool]:
     return kind, not (is_infrastructure or issubclass(cls, (type, Enum, ModuleType)))
 
 
-def _items_of(value: Any, kind: Any) -> list[Any] | None:
+def items_of(value: Any, kind: Any) -> list[Any] | None:
     """Return the items of a container, or the content of an array as one item unless it is too large."""
     if kind is dict:
         return [*dict.keys(value), *dict.values(value)]
-    if kind in _CONTAINERS:
+    if kind in CONTAINERS:
         return [*kind.__iter__(value)]
     if kind in (bytearray, array):
         return [bytes(value)] if memoryview(value).nbytes <= MAX_ARRAY_BYTES else None

@@ -10,6 +10,7 @@ from rayraft.machine.sharding.by_key import declared_attributes, partitioned_att
 from rayraft.machine.sharding.routes import slot_for_key
 
 KEY_VALUE_DATA = "_data"
+KEY_VALUE_METADATA = ("_keys", "_notes")  # these move with the keys
 EXPIRY_METHOD = "_end"
 NO_SLOT = -1
 

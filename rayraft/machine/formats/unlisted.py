@@ -1,4 +1,4 @@
-"""Find writes for other shards in a container of per-key data that `by_key` does not list.
+"""Replay the check that 3.0 made of the containers outside `by_key`, for entries before `DECLARATION_RULES`.
 
 A container outside `by_key` may also be a shard's cache, or its part of a total, with keys that have nothing to do with
 routing. So it counts as per-key data only once a command has indexed it with the very object that routed the command.
@@ -30,6 +30,14 @@ def is_handled_by_hooks(obj: Any, attribute: str) -> bool:
     with suppress(Exception):  # there may be no hook, and `reshard` reports one that fails
         return attribute in obj.__rayraft_split__()
     return False
+
+
+def remedy_for_unlisted(attribute: str, remedy_for_rows: str) -> str:
+    return (
+        f"Commands index {attribute} with their routing key, so it holds per-key data. List it in "
+        f'@rayraft.by_key("{attribute}") on the class. {remedy_for_rows}. If each shard is meant to have its own '
+        f'{attribute}, return {{"{attribute}": ...}} from __rayraft_split__ instead. Then upgrade the object'
+    )
 
 
 class UnlistedContainer(Listener):
