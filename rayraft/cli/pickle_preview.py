@@ -154,11 +154,21 @@ def _extend(target: Outline, items: list[Any], kind: str) -> None:
         target.items.append(Outline(kind, items=items))
 
 
-def _call(function: Outline, arguments: list[Any]) -> Outline:
+def _call(function: Outline, arguments: list[Any]) -> Any:
     if function.name == "known_class" or function.name.startswith(_BY_VALUE):
         return Outline("name", arguments[1].rpartition(".")[2])
     if function.name == "getattr":
         return Outline("name", f"{arguments[0].name}.{arguments[1]}")
+    # The remaining cases are the calls with which `value_reducer` rebuilds a container or an exception.
+    if function.name.endswith(".__new__"):
+        return Outline("call", arguments[0].name, arguments[1:])
+    if function.name == "getitem" and is_kind(arguments[0], "tuple"):
+        return arguments[0].items[arguments[1]]
+    if function.name.endswith((".extend", ".update", ".__init__")) and is_kind(arguments[0], "call"):
+        arguments[0].items += arguments[1:]
+    if function.name == "starmap" and is_kind(arguments[1], "call") and arguments[1].name == "dict.items":
+        _set_item, container = arguments[0].items  # of a `partial`
+        container.items += arguments[1].items
     return Outline("call", function.name, arguments)
 
 
@@ -219,6 +229,8 @@ def _render_call(call: Outline, depth: int) -> Iterator[str]:
             yield from _render(arguments[0], depth)
             return
         name, arguments, state = arguments[0].name, arguments[1].items, arguments[2]
+    elif is_kind(state, "dict") and state.items[:1] == ["args"] and _is_tuple_of(state.items[1], arguments):
+        state = Outline("dict", items=state.items[2:])  # an exception, whose arguments are shown already
     elif name in ("date", "datetime") and arguments and isinstance(packed := arguments[0], bytes):
         text = f"{packed[0] << 8 | packed[1]:04}-{packed[2] & 127:02}-{packed[3]:02}"
         arguments = [text + (" {:02}:{:02}:{:02}".format(*packed[4:7]) if packed[4:] else ""), *arguments[1:]]
@@ -239,6 +251,10 @@ def _render_call(call: Outline, depth: int) -> Iterator[str]:
     if call.is_cut:
         raise EOFError
     yield ")"
+
+
+def _is_tuple_of(value: Any, items: list[Any]) -> bool:
+    return is_kind(value, "tuple") and value.items == items
 
 
 def _attributes(state: Any) -> Iterator[tuple[str, Any]]:

@@ -18,7 +18,9 @@ from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.hashing.digest import digest_of, register_bytes_wrapper
 from rayraft.machine.pickling.by_value import dumps_without_source
 from rayraft.machine.wire.requests import COMPARISON_RULES, ENUM_NAME_RULES, WORKER_SCRIPT_RULES
+from rayraft.util.trailers import split_trailer
 
+WHOLE_VALUE_TAG = b"whole\x01"
 # Standard library types, which every node has. They compare and add exactly as they do on the client.
 _STANDARD_TYPES = {
     "builtins": {"bytearray", "complex", "frozenset", "range", "set", "slice"},
@@ -51,6 +53,11 @@ class Sealed:
 
     def __reduce__(self) -> tuple[type[Sealed], tuple[bytes]]:
         return Sealed, (self.data,)
+
+    def for_reader(self) -> bytes:
+        """Return the pickle to load: the trailer's, if the plain one would lose a part of the value."""
+        plain, whole = split_trailer(self.data, WHOLE_VALUE_TAG)
+        return whole or plain
 
     def __repr__(self) -> str:
         return f"<a sealed value of {len(self.data)} bytes>"
@@ -203,9 +210,9 @@ def same(held: Any, expected: Any) -> bool:
 
 def _with_enum_builders(expected: Sealed) -> tuple[Sealed, Mapping[ModuleAndName, Any]]:
     """Return the value without the names of its enum members, and the functions that build them by name."""
-    from rayraft.machine.formats.enum_names import member_builders, split_member_values
+    from rayraft.machine.formats.enum_names import MEMBERS_TAG, member_builders
 
-    data, pickled_values = split_member_values(expected.data)
+    data, pickled_values = split_trailer(expected.data, MEMBERS_TAG)
     values = _comparable_form(Sealed(pickled_values), {}) if pickled_values else None
     return Sealed(data), member_builders(values, stub_for_class) if type(values) is dict else {}
 

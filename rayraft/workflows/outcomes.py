@@ -21,6 +21,7 @@ from rayraft.machine.pickling.arguments import PLAIN_TYPES, pickle_value
 from rayraft.machine.pickling.fidelity.deferred import Deferred
 from rayraft.machine.pickling.fidelity.fallback import without_fallback
 from rayraft.machine.pickling.fidelity.subclasses import exception_fields
+from rayraft.machine.pickling.reducers import omitting_cause
 from rayraft.machine.pickling.unpickling import loads_result
 from rayraft.workflows.spill_storage import delete_results, read_result, write_result
 
@@ -219,7 +220,7 @@ def _pack_chain(error: BaseException, dumps: Serializer, outer: BaseException | 
     nodes, lost = [], ""
     for each in errors:  # the list grows during iteration
         members = [link(member) for member in each.exceptions] if isinstance(each, BaseExceptionGroup) else None
-        with without_fallback():  # a client on another version of Python has none
+        with without_fallback(), omitting_cause(each):  # a client on another version of Python has no fallback
             data = _pack_single_error(each, dumps)
         if data is None:
             substitute, lost = CommandFailed(traceback_of(each)), lost or type(each).__name__

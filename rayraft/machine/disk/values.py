@@ -20,12 +20,12 @@ import google_crc32c
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.code.modules import MAIN_MODULE, SITE_DIRECTORIES
 from rayraft.machine.hashing.content import content_digest
-from rayraft.machine.pickling.by_value import SourcePickler
 from rayraft.machine.pickling.bytecode import CLOUDPICKLE_MARKER, GuardedUnpickler
 from rayraft.machine.pickling.fidelity.fallback import load_with_fallback
 from rayraft.machine.pickling.fidelity.subclasses import subclass_reducer
 from rayraft.machine.pickling.locks import reduce_lock
 from rayraft.machine.pickling.recursion import PICKLE_PROTOCOL
+from rayraft.machine.pickling.reducers import ClosurePickler, reduce_value
 from rayraft.machine.sealed import Sealed
 from rayraft.machine.wire.requests import ACTOR_RULES, FALLBACK_RULES
 from rayraft.util.plain_trees import plain_tree
@@ -50,7 +50,7 @@ def _class_at(position: int) -> type:
     raise NotImplementedError
 
 
-class _RecordPickler(SourcePickler):
+class _RecordPickler(ClosurePickler):
     """Refers to classes by their position in a list, which is part of the state in memory.
 
     A script's class is therefore stored once instead of in every value, and a class upgrade applies to all values.
@@ -71,8 +71,13 @@ class _RecordPickler(SourcePickler):
             raise TypeError("it contains a DiskDict. Use one DiskDict with tuples as keys instead")
         if not APPLY_CONTEXT.predates(ACTOR_RULES) and (lock := reduce_lock(obj)):
             return lock
-        reduce = None if APPLY_CONTEXT.predates(FALLBACK_RULES) else subclass_reducer(type(obj), lambda *_: None)
-        return super().reducer_override(obj) if reduce is None else reduce(obj)
+        reduced = reduce_value(obj, _reduce_in_older_log)
+        return super().reducer_override(obj) if reduced is NotImplemented else reduced
+
+
+def _reduce_in_older_log(obj: Any) -> Any:
+    reducer = None if APPLY_CONTEXT.predates(FALLBACK_RULES) else subclass_reducer(type(obj))
+    return NotImplemented if reducer is None else reducer(obj)
 
 
 class _RecordUnpickler(GuardedUnpickler):

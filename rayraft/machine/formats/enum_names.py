@@ -4,7 +4,6 @@ These versions pickle a member by its name, and all others by its value. A node 
 client appends the names and values of the members to the pickle that it expects. Unpicklers ignore what follows it.
 """
 
-import struct
 from collections.abc import Callable
 from contextlib import suppress
 from enum import Flag
@@ -13,11 +12,11 @@ from typing import Any, Final
 
 from rayraft.machine.hashing.enums import is_default_pickled_enum
 from rayraft.machine.pickling.by_value import pickle_with_visitor
+from rayraft.util.trailers import make_trailer
 
 type MemberValues = dict[tuple[str, str, str], Any]  # by module, qualified name of the class, and name of the member
 
-_TRAILER: Final = struct.Struct(">I6s")  # the length of the pickled `MemberValues`, and `_MAGIC`
-_MAGIC: Final = b"enums\x01"
+MEMBERS_TAG: Final = b"enums\x01"  # of the trailer that has the pickled `MemberValues`
 
 
 def pickled_member_values(expected: Any, dumps: Callable[[Any], bytes]) -> bytes:
@@ -35,19 +34,7 @@ def pickled_member_values(expected: Any, dumps: Callable[[Any], bytes]) -> bytes
 
     with suppress(Exception):  # it may need a reducer that only a call has
         pickle_with_visitor(expected, visit)
-    if not values:
-        return b""
-    pickled = dumps(values)
-    return pickled + _TRAILER.pack(len(pickled), _MAGIC)
-
-
-def split_member_values(data: bytes) -> tuple[bytes, bytes]:
-    """Return a sealed value's own pickle, and that of its `MemberValues`, which may be empty."""
-    if not data.endswith(_MAGIC):
-        return data, b""
-    end = len(data) - _TRAILER.size
-    length, _ = _TRAILER.unpack(data[end:])
-    return data[: end - length], data[end - length : end]
+    return make_trailer(dumps(values), MEMBERS_TAG) if values else b""
 
 
 def member_builders(values: MemberValues, stub_for: Callable[[str, str], Any]) -> dict[tuple[str, str], Any]:

@@ -10,7 +10,7 @@ from typing import Any
 
 from rayraft.machine.pickling.by_value import dumps_without_source, reduce_with_slots
 from rayraft.machine.pickling.fidelity.deferred import Deferred
-from rayraft.machine.pickling.fidelity.subclasses import reduce_in_message
+from rayraft.machine.pickling.reducers import reduce_value
 from rayraft.machine.pickling.unpickling import class_copy_listeners, delivered_classes, loads_result
 from rayraft.ray import private
 
@@ -28,7 +28,7 @@ def _stand_in(copy: type) -> Deferred:
 def _reduce_instance(instance: Any) -> Any:
     """Reduce an instance as usual, but with a stand-in for its class, because Ray lets no reducer see a class."""
     copy = type(instance)
-    reduced = reduce_in_message(instance)
+    reduced = reduce_value(instance)
     if reduced is NotImplemented:
         reduced = reduce_with_slots(instance)
     if isinstance(reduced, str):

@@ -18,7 +18,6 @@ from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.calls import decode_results, encode_call
 from rayraft.machine.code.classes import pack_class
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
-from rayraft.machine.pickling.argument_pickler import pickle_sealed
 from rayraft.machine.pickling.recursion import dumps, use_compact_pickle_memo
 from rayraft.machine.pickling.unpickling import loads, loads_result
 from rayraft.machine.wire.requests import RESULT_SUBCLASS_RULES, pack_calls
@@ -292,14 +291,13 @@ def test_plain_pickle_of_a_result_that_would_lack_what_its_constructor_sets_is_u
         loads_result(pickle.dumps(VALUES[kind]()))
 
 
-def test_results_in_an_earlier_log_and_sealed_values_keep_their_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Sessions store the former, and `compare_and_swap` compares the latter."""
+def test_results_in_an_earlier_log_keep_their_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Sessions store them."""
     monkeypatch.setattr(APPLY_CONTEXT, "rules", RESULT_SUBCLASS_RULES - 1)
     plain = pickle.dumps(VALUES["set"](), 5)
     machine = ObjectMachine(Shelf)
     [result] = decode_results(machine.apply(pack_calls([encode_call("keep", (VALUES["set"](),), {})])))
     assert result.data == plain
-    assert pickle_sealed({}, VALUES["set"]()) == plain
 
 
 class Options(dict[str, Any]):

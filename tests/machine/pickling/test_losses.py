@@ -130,12 +130,16 @@ def used_tally() -> Tally:
     [
         (lambda: memoryview(bytearray(2)), "a memoryview"),
         (lambda: [{"policy": DEFAULT_POLICY}], "the constant DEFAULT_POLICY"),
-        (used_tally, "attributes of a Counter"),
     ],
 )
 def test_loss_refuses_a_start(make: Callable[[], Any], what: str) -> None:
     with pytest.raises(rayraft.BadConfiguration, match=f"the attribute 'held' of Holder .*{what}"):
         check(make)
+
+
+def test_nested_attributes_of_a_counter_are_saved() -> None:
+    machine = ObjectMachine(Holder, (used_tally,))
+    assert restored(Holder, saved(machine), list)._object.held.history == {"a": [1]}
 
 
 def test_copy_of_a_constant_is_saved() -> None:

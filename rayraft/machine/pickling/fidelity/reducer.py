@@ -4,22 +4,21 @@ import gc
 import io
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
-from functools import cached_property
 from operator import getitem
-from types import CellType, FunctionType, MappingProxyType, MethodType
+from types import FunctionType, MappingProxyType, MethodType
 from typing import Any
 
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
-from rayraft.machine.pickling.by_value import SourcePickler
 from rayraft.machine.pickling.fidelity.arrays import ArrayReducer
 from rayraft.machine.pickling.fidelity.constants import constants_in_use, constants_of, is_sentinel
 from rayraft.machine.pickling.fidelity.identity import reduce_owner, reduce_owner_method, reduce_sentinel
 from rayraft.machine.pickling.fidelity.losses import HELD_LOCK, MEMORY_VIEW, Losses, constant_identity
-from rayraft.machine.pickling.fidelity.subclasses import PICKLING_HOOKS, overrides, subclass_reducer
+from rayraft.machine.pickling.fidelity.subclasses import PICKLING_HOOKS, builtin_base, overrides, subclass_reducer
 from rayraft.machine.pickling.fidelity.survey import Survey, Traversal, is_pandas_class, is_subclass
-from rayraft.machine.pickling.fidelity.tensors import TensorReducer, reduce_optimizer, reduce_untyped_storage
+from rayraft.machine.pickling.fidelity.tensors import TensorReducer
 from rayraft.machine.pickling.locks import is_held, is_lock_class, reduce_lock, replacement_for, saves_locks
-from rayraft.machine.wire.requests import SHARED_CLOSURE_RULES
+from rayraft.machine.pickling.reducers import ClosurePickler, value_reducer
+from rayraft.machine.wire.requests import SHARED_CLOSURE_RULES, SHARED_REDUCER_RULES
 
 Reduce = Callable[[Any], Any]
 _DICT_VIEWS = {
@@ -51,26 +50,11 @@ def has_state_reducer(kind: type, owner: Any) -> bool:
     return choose(kind) is not None
 
 
-class _ClosurePickler(SourcePickler):
-    """Lets closures share a variable after loading if they did before. cloudpickle gives each function its own."""
-
-    @cached_property
-    def _new_cells(self) -> dict[int, tuple[CellType, CellType]]:
-        """Each cell with the empty one that stands for it, by ID. The reference keeps the ID from being reused."""
-        return {}
-
-    def _function_getnewargs(self, function: FunctionType) -> tuple[Any, ...]:
-        *others, closure = super()._function_getnewargs(function)
-        if closure is None or APPLY_CONTEXT.predates(SHARED_CLOSURE_RULES):
-            return *others, closure
-        pairs = zip(function.__closure__ or (), closure, strict=True)
-        return *others, tuple(self._new_cells.setdefault(id(old), (old, new))[1] for old, new in pairs)
-
-
 def code_reducer() -> Reduce:
     """Return cloudpickle's reducer for the classes and functions of one pickle."""
-    reduce: Reduce = _ClosurePickler(io.BytesIO()).reducer_override
-    return reduce
+    pickler = ClosurePickler(io.BytesIO())
+    pickler.shares_variables = not APPLY_CONTEXT.predates(SHARED_CLOSURE_RULES)
+    return pickler.reducer_override
 
 
 def _reducer_chooser(owners: Sequence[Any], traverse: Traversal, losses: Losses) -> Callable[[type], Reduce | None]:
@@ -124,19 +108,15 @@ def _reducer_chooser(owners: Sequence[Any], traverse: Traversal, losses: Losses)
             return _reduce_dict_view
         if kind is memoryview:
             return reduce_memoryview
-        if (reduce_subclass := subclass_reducer(kind, losses.add)) is not None:
-            return reduce_subclass
+        if APPLY_CONTEXT.predates(SHARED_REDUCER_RULES) and builtin_base(kind):
+            return subclass_reducer(kind, losses.add)
         if is_subclass(kind, "numpy", "ndarray"):
             return arrays.reduce
         if is_subclass(kind, "torch", "Tensor"):
             return tensors.reduce
         if is_subclass(kind, "torch", "TypedStorage"):
             return tensors.reduce_storage
-        if is_subclass(kind, "torch", "UntypedStorage"):
-            return reduce_untyped_storage
-        if is_subclass(kind, "torch.optim", "Optimizer"):
-            return reduce_optimizer
-        return arrays.reduce_pandas if is_pandas_class(kind) else None
+        return arrays.reduce_pandas if is_pandas_class(kind) else value_reducer(kind)
 
     return choose
 

@@ -15,10 +15,9 @@ from types import FunctionType, MemberDescriptorType
 from typing import Any
 
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
-from rayraft.machine.class_cache import cache_per_class
 from rayraft.machine.pickling.fidelity.deferred import Deferred
 from rayraft.machine.pickling.fidelity.losses import COUNTER_ATTRIBUTES, Report
-from rayraft.machine.wire.requests import OWN_NAMESPACE_RULES, RESULT_SUBCLASS_RULES
+from rayraft.machine.wire.requests import OWN_NAMESPACE_RULES, RESULT_SUBCLASS_RULES, SHARED_REDUCER_RULES
 
 PICKLING_HOOKS = "__reduce__", "__reduce_ex__", "__getstate__", "__setstate__", "__getnewargs__", "__getnewargs_ex__"
 # The methods that pickle calls to rebuild each container. A subclass comes before its base.
@@ -56,7 +55,7 @@ def builtin_base(cls: type) -> Any:
     return base if is_inherited and (cls is not base or cls is Counter) else None
 
 
-def subclass_reducer(cls: type, report_loss: Report) -> Callable[[Any], Any] | None:
+def subclass_reducer(cls: type, report_loss: Report = lambda *_: None) -> Callable[[Any], Any] | None:
     """Return a reducer if pickle could change the instances of ``cls``."""
     if (base := builtin_base(cls)) is None:
         return None
@@ -78,17 +77,10 @@ def error_reducer(cls: type) -> Callable[[Any], Any] | None:
     return partial(_reduce_exception, base) if base and overrides(cls, "__new__", "__init__", "__setattr__") else None
 
 
-def reduce_in_message(obj: Any) -> Any:
-    """Reduce an argument or a result as in a snapshot. NotImplemented selects ordinary pickling."""
-    if not issubclass(type(obj), _BASES) or APPLY_CONTEXT.predates(RESULT_SUBCLASS_RULES):
-        return NotImplemented
-    reducer = _message_reducer(type(obj))
-    return NotImplemented if reducer is None else reducer(obj)
-
-
-@cache_per_class
-def _message_reducer(cls: type) -> Callable[[Any], Any] | None:
-    return error_reducer(cls) or subclass_reducer(cls, lambda *_: None)
+def reduce_in_older_message(obj: Any) -> Any:
+    """Reduce a result or the argument of a timer in a log from before `SHARED_REDUCER_RULES`."""
+    reducer = error_reducer(type(obj)) or subclass_reducer(type(obj))
+    return NotImplemented if reducer is None or APPLY_CONTEXT.predates(RESULT_SUBCLASS_RULES) else reducer(obj)
 
 
 def register_error_class(cls: type) -> None:
@@ -143,9 +135,11 @@ def _reduce_counter(base: Any, report_loss: Report, container: Any) -> Any:
     """Pickle omits these attributes, so they may be things that only the constructor can create, such as locks."""
     attributes = getattr(container, "__dict__", {}) | _slots(container)
     if not all(map(_is_plain_data, attributes.values())):
-        if not _constructor_restores(container, attributes):
+        if _constructor_restores(container, attributes):
+            return NotImplemented
+        if APPLY_CONTEXT.predates(SHARED_REDUCER_RULES):
             report_loss(container, COUNTER_ATTRIBUTES)
-        return NotImplemented
+            return NotImplemented
     if attributes or (type(container) is not base and overrides(type(container), "__init__")):
         return _reduce_container(base, container)
     return NotImplemented
@@ -183,6 +177,8 @@ def _reduce_container(base: Any, container: Any) -> tuple[Any, ...]:
     is_namespace = _is_own_namespace(container)
     attributes = {} if is_namespace else getattr(container, "__dict__", {})
     slots = _slots(container)
+    if slots and not APPLY_CONTEXT.predates(SHARED_REDUCER_RULES):  # see `reduce_with_slots`
+        attributes = {name: value for name, value in attributes.items() if name not in slots}
     new, state = Deferred(getattr, base, "__new__"), (attributes or None, slots) if slots else attributes
     if base is frozenset:
         return new, (type(container), frozenset(frozenset.__iter__(container))), state or None
