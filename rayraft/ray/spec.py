@@ -12,12 +12,13 @@ from rayraft.raft.types import NO_NODE, Entry, NodeId
 from rayraft.ray.machines.placement import UNCONSTRAINED_PLACEMENT, UNKNOWN_LOCATION, Place, Placement
 from rayraft.ray.process.priority import NICENESS
 from rayraft.ray.wire import OLDEST_PROTOCOL, PROTOCOL_VERSION
-from rayraft.replica import ReplicaConfig, ReplicaStatus
+from rayraft.replica import ReplicaConfig
 from rayraft.storage.guards.identity import Identity
 from rayraft.versions import between_versions
 
 if TYPE_CHECKING:  # every client loads this module
     from rayraft.archive.restoring import RestorePoint
+    from rayraft.replica import ReplicaStatus
 
 NODE_EXITED = "its process has exited; Ray restarts it once its machine is up, or it moves with its disk"
 SUPERVISOR_EXITED = "its process has exited; Ray restarts it, on another machine if its own is lost"

@@ -2,3 +2,4 @@
 
 # The tag of rayraft's own classes, and of logged digests that predate `tags.py`, which no client loads.
 UNTAGGED = ""
+FOREIGN_ROWS = "+foreign-rows"  # the suffix of a tag if stored rows were hashed under another tag

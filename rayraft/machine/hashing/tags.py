@@ -13,6 +13,7 @@ from typing import Any
 from rayraft.machine.checks.packages import InstalledPackages
 from rayraft.machine.disk.disk_dict import stored_table_of
 from rayraft.machine.disk.rows import RowStore
+from rayraft.machine.hashing import FOREIGN_ROWS as FOREIGN_ROWS
 from rayraft.machine.hashing import UNTAGGED as UNTAGGED
 from rayraft.machine.hashing.content import state_content
 from rayraft.machine.hashing.images import ImageFinder, may_make_image
@@ -21,7 +22,6 @@ DIGEST_SCHEME = 3  # increment this whenever `content_digest` changes for any va
 _SCHEME_WITH_PICKLED_ENUMS = 2  # it differs from scheme 3 only where Python pickles enums by name
 # Replaces `UNTAGGED` for a state with enum members, because untagged digests in old logs may hash them by name.
 ENUMS_TAG = f"{DIGEST_SCHEME}:enums"
-FOREIGN_ROWS = "+foreign-rows"  # the suffix of a tag if stored rows were hashed under another tag
 CORRECTED = "+corrected"  # in a tag if a corrected class has loaded the state, which it may have changed
 RELOADED = "+reloaded:"  # in a tag if loading has changed the hash of the object; the new hash follows
 CHUNKED = "+chunks"  # in the tag of a comparison whose digests use `rayraft.machine.hashing.columns`

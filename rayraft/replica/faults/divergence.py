@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 import msgspec
 
-from rayraft.machine.hashing.tags import FOREIGN_ROWS, UNTAGGED
+from rayraft.machine.hashing import FOREIGN_ROWS, UNTAGGED
 from rayraft.raft.quorum import majority
 from rayraft.raft.types import NodeId
 from rayraft.versions import between_versions
