@@ -141,6 +141,9 @@ class Blueprint:
         replicated.sessions.rules = LATEST_RULES
         return replicated
 
+    def with_first_globals(self) -> AbstractContextManager[None]:
+        return self._global_state.with_first_values()
+
     def _replay(self, entries: list[Entry]) -> tuple[bytes, bytes]:
         """Return the digests of a second replica that has applied ``entries``."""
         second = self.build()
@@ -163,7 +166,7 @@ class Blueprint:
     def verify_replay(self, entries: list[Entry], digests: tuple[bytes, bytes]) -> None:
         """Raise StateDiverged unless replaying ``entries`` on a second replica produces these digests."""
         has_changed_globals = bool(self._global_state.changed_values())
-        if self._is_reproduced(entries, digests, self._global_state.with_first_values):
+        if self._is_reproduced(entries, digests, self.with_first_globals):
             return
         # The test may have patched them, instead of the commands.
         if has_changed_globals and self._is_reproduced(entries, digests, nullcontext):

@@ -30,6 +30,8 @@ from rayraft.storage.guards.identity import new_cluster_id
 from rayraft.storage.memory import MemoryLogStore, MemorySnapshotStore
 from rayraft.testing.blueprint import Blueprint
 from rayraft.testing.clock import SandboxClock
+from rayraft.testing.own_classes import SandboxMachine
+from rayraft.testing.round_trips import Step, check_round_trips
 from rayraft.util.locks import new_rlock
 
 SANDBOX_NODE_ID = 1
@@ -74,7 +76,8 @@ class LocalNode:
         self.shutdown_error: RayraftError | None = None
         self._blueprint, self._clock, self._on_failure = blueprint, clock, on_failure
         self._log, self._snapshots = MemoryLogStore(Configuration(voters=self.nodes)), MemorySnapshotStore()
-        self._archived_log_entries: list[Entry] = []  # the log since the start or the last upgrade, for `verify`
+        self._history: list[Step] = []  # since the start or the last upgrade, for `verify`
+        self._has_restarted = False
         self._archived_index = 0
         self._cluster_id = new_cluster_id()
         self._log_time_origin = clock.now() - clock.monotonic()  # log time ignores later jumps of the wall clock
@@ -118,6 +121,7 @@ class LocalNode:
     def _start_replica(self) -> bytes:
         """Start a replica from storage. Return the digest of its snapshot without the images, if any."""
         self._machine = self._blueprint.build()
+        cast(SandboxMachine, self._machine.machine).on_query = self._archive_query
         self._replica = replica = Replica(
             _REPLICA_CONFIG,
             self._log,
@@ -209,11 +213,19 @@ class LocalNode:
 
     def _verify_replay(self) -> None:
         self._archive_entries()
-        self._blueprint.verify_replay(self._archived_log_entries, self._replica.machine.digests.for_this_process())
+        entries = [step for step in self._history if isinstance(step, Entry)]
+        self._blueprint.verify_replay(entries, self._replica.machine.digests.for_this_process())
+        if self._has_restarted:
+            check_round_trips(self._blueprint, self._history)
+
+    def _archive_query(self, packet: bytes) -> None:
+        if not self._blueprint.is_builtin:
+            self._archive_entries()
+            self._history.append(packet)
 
     def _archive_entries(self) -> None:
         applied = self._replica.raft.log.applied
-        self._archived_log_entries += self._log.entries(self._archived_index + 1, applied + 1, _UNLIMITED)
+        self._history += self._log.entries(self._archived_index + 1, applied + 1, _UNLIMITED)
         self._archived_index = applied
 
     def restart(self, *, verify: bool) -> None:
@@ -222,6 +234,7 @@ class LocalNode:
 
     def _restart(self, *, verify: bool) -> None:
         old = self._replica
+        self._has_restarted = True
         self.advance_log_time()
         self._archive_entries()
         old.snapshots.compaction.request_snapshot()
@@ -261,7 +274,7 @@ class LocalNode:
         """Leave the log so far out of later replays, because the test may have reloaded the code that applied it."""
         with replica_execution_context():
             self._on_object_thread(partial(self._blueprint.start_from, self._machine))
-            self._archived_log_entries, self._archived_index = [], self._replica.raft.log.applied
+            self._history, self._archived_index = [], self._replica.raft.log.applied
 
     # --- Transport and Endpoints --------------------------------------------------------------------------------------
 

@@ -1,7 +1,7 @@
 """Present the test's own classes as a node would have loaded them, so that an upgrade can tell two versions apart."""
 
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from types import ModuleType
 from typing import Any
@@ -35,6 +35,14 @@ class OwnModules(Overlay):
 
 class SandboxMachine(ObjectMachine):
     """Switches to the modules of the new class in the middle of an upgrade, as a node does."""
+
+    on_query: Callable[[bytes], object] | None = None  # gets each packet of queries that has been answered
+
+    def query_results(self, packet: bytes, *args: Any, **kwargs: Any) -> list[Any]:
+        results = super().query_results(packet, *args, **kwargs)
+        if self.on_query is not None:
+            self.on_query(packet)
+        return results
 
     def _bind_class(self) -> None:
         super()._bind_class()

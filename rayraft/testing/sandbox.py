@@ -136,8 +136,9 @@ class Sandbox:
     def restart(self, name: str | None = None) -> None:
         """Restart one object's node, or all nodes, from a snapshot. Handles, locks and watches keep working.
 
-        Raises StateDiverged if replaying the log or restoring the snapshot produces a different state, and
-        BadConfiguration if the state cannot be pickled.
+        Raises StateDiverged if replaying the log or restoring the snapshot produces a different state, or if an earlier
+        call behaves differently on a restored object. `close` then checks the later calls. Raises BadConfiguration
+        if the state cannot be pickled.
         """
         self._check_open()
         for group in [*self._groups.values()] if name is None else [self._group(name)]:

@@ -4,6 +4,7 @@ import asyncio
 import gc
 import itertools
 import pickle
+import secrets
 import subprocess
 import sys
 import threading
@@ -150,6 +151,42 @@ def test_sandbox_restart_drops_attributes_excluded_from_the_snapshot(sandbox: Sa
     notes.add(1)
     sandbox.restart()
     assert notes.all() == []
+    with pytest.raises(rayraft.StateDiverged, match=r"Cached\.all behaves differently"):
+        sandbox.close()
+
+
+class Tickets:
+    def __init__(self) -> None:
+        self.issued = 0
+
+    def __getstate__(self) -> Any:
+        return {}
+
+    def __setstate__(self, state: Any) -> None:
+        self.issued = 0
+
+    @rayraft.command
+    def issue(self) -> int:
+        self.issued += 1
+        return self.issued
+
+    @rayraft.query
+    def count(self) -> int:
+        return self.issued
+
+    @rayraft.query
+    def sample(self) -> str:
+        return secrets.token_hex()
+
+
+@pytest.mark.parametrize("method", ["issue", "count"])
+def test_sandbox_restart_detects_a_loss_that_only_a_result_shows(sandbox: Sandbox, method: str) -> None:
+    tickets = sandbox.start(Tickets)
+    tickets.sample()
+    tickets.issue()
+    getattr(tickets, method)()
+    with pytest.raises(rayraft.StateDiverged, match=rf"Tickets\.{method} behaves differently .*\(in its result\)"):
+        sandbox.restart()
 
 
 def test_sandbox_restart_detects_a_lossy_snapshot_round_trip() -> None:

@@ -326,16 +326,35 @@ def _observe(machine: ObjectMachine, calls: list[Call], *, round_trips: bool) ->
             replies = [_apply_command(machine, number, encoded)]
         else:
             replies = [_run_query(machine, number, encoded) for _ in range(QUERY_REPEATS)]
-        results = set(map(_result_digest, replies))
-        yield {"its result": results.pop() if len(results) == 1 else _VARIES, **machine.attribute_digests()}
+        yield {"its result": results_digest(replies), **machine.attribute_digests()}
 
 
-def _result_digest(reply: bytes) -> bytes:
+def results_digest(replies: Iterable[bytes]) -> bytes:
+    """Hash the replies to repetitions of one packet. `changed_parts` ignores them if they vary."""
+    digests = set(map(_reply_digest, replies))
+    return digests.pop() if len(digests) == 1 else _VARIES
+
+
+def _reply_digest(reply: bytes) -> bytes:
+    results = []
     try:
-        result = unwrap_result(decode_results(reply)[0])
+        for result in decode_results(reply):
+            results.append(unwrap_result(result))  # those before an exception count too
     except BaseException as error:  # a user's method may raise anything
-        result = type(error)
-    return linear_digest(result, ImageFinder(omits_images=True))
+        results.append(type(error))
+    return linear_digest(results, ImageFinder(omits_images=True))
+
+
+def changed_parts(plain: Observation, restored: Observation) -> list[str]:
+    digests = {name: {plain.get(name), restored.get(name)} for name in plain | restored}
+    return [name for name, found in digests.items() if len(found) > 1 and _VARIES not in found]
+
+
+def describe_loss(changed: list[str]) -> str:
+    return (
+        f"behaves differently after the object is restored from a snapshot (in {', '.join(changed)}): look for code "
+        "that depends on the order of a set, on an object's identity, or on what __getstate__ omits"
+    )
 
 
 def _check_round_trips(machine: ObjectMachine, calls: list[Call]) -> None:
@@ -345,12 +364,9 @@ def _check_round_trips(machine: ObjectMachine, calls: list[Call]) -> None:
     machine.restore(io.BytesIO(initial))
     runs = zip(calls, plain_run, _observe(machine, calls, round_trips=True), strict=True)
     for number, (call, plain, restored) in enumerate(runs, 1):
-        digests = {name: {plain.get(name), restored.get(name)} for name in plain | restored}
-        if changed := [name for name, found in digests.items() if len(found) > 1 and _VARIES not in found]:
+        if changed := changed_parts(plain, restored):
             raise StateDiverged(
-                f"call {number} of {len(calls)}, {describe_command(encode_call(*call))}, behaves differently after the "
-                f"object is restored from a snapshot (in {', '.join(changed)}): look for code that depends on the "
-                "order of a set, on an object's identity, or on what __getstate__ omits"
+                f"call {number} of {len(calls)}, {describe_command(encode_call(*call))}, {describe_loss(changed)}"
             )
 
 
