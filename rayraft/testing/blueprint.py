@@ -42,6 +42,7 @@ class Blueprint:
         self._class_states = {cls: ClassState(cls, empty=self.is_builtin)}
         self._initial_state = b""  # after an upgrade, the state at that time
         self.settings = ProcessSettings()
+        self._unstable_classes: set[str] = set()  # shared, so that all replicas hash alike
         self._plain_arguments = PlainArguments({}, [])
         with suppress(TypeError, ValueError):  # `build` reports arguments that do not fit
             self._plain_arguments = plain_arguments(cls, args, kwargs)
@@ -123,6 +124,7 @@ class Blueprint:
         initial = self._initial_class
         machine = SandboxMachine(initial.cls, args, kwargs, initial.names, blank=blank, settings=self.settings)
         machine.instance.load_class = self._load_class
+        machine.unstable_classes = self._unstable_classes
         return machine
 
     def _construct(self) -> ReplicatedMachine:

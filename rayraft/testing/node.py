@@ -213,6 +213,7 @@ class LocalNode:
 
     def _verify_replay(self) -> None:
         self._archive_entries()
+        self._machine.digests.omit_unstable_classes()
         entries = [step for step in self._history if isinstance(step, Entry)]
         self._blueprint.verify_replay(entries, self._replica.machine.digests.for_this_process())
         if self._has_restarted:
@@ -242,6 +243,8 @@ class LocalNode:
             old.snapshots.compaction.compact_if_due()
         if old.snapshots.compaction.last_snapshot_error:
             raise BadConfiguration(old.snapshots.compaction.last_snapshot_error)
+        if verify:
+            old.machine.digests.omit_unstable_classes()
         _, before = old.machine.digests.for_this_process()  # loading may change an image
         old.reject_all(reply(Status.BUSY))
         try:

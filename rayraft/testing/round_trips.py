@@ -1,6 +1,7 @@
 """Repeat a test's calls with and without snapshots between them, as `rayraft.check_determinism` does."""
 
 import io
+import pickle
 import threading
 from collections.abc import Iterator
 from contextlib import suppress
@@ -17,24 +18,29 @@ from rayraft.machine.checks.determinism import (
 )
 from rayraft.machine.checks.query_check import QueryWrites
 from rayraft.machine.replicated import ReplicatedMachine
+from rayraft.machine.snapshots import StateNotPreserved
 from rayraft.raft.types import Entry
 from rayraft.testing.blueprint import Blueprint
 
 type Step = Entry | bytes  # a log entry, or a packet of queries
 
 OUTER_STEPS = 50  # at each end of a history; a snapshot before every step would take quadratic time
+_UNSAVED = StateNotPreserved, TypeError, pickle.PicklingError  # a node would try again after a later command
 
 
 def check_round_trips(blueprint: Blueprint, history: list[Step]) -> None:
     """Raise StateDiverged if a call behaves differently on an object that was restored from a snapshot."""
 
     thread = threading.current_thread()
+    unstable: set[str] = set()  # complete after the first search, so the second hashes both runs alike
 
     def find_loss(repeats: int) -> str | None:
         runs = []
         for round_trips in (False, True):
             with blueprint.with_first_globals(), silent_commands(lambda: threading.current_thread() is thread):
-                runs.append([*_observe(blueprint.build(), history, repeats, round_trips=round_trips)])
+                second = blueprint.build()
+                second.machine.unstable_classes = unstable
+                runs.append([*_observe(second, history, repeats, round_trips=round_trips)])
         for (methods, plain), (_, restored) in zip(*runs, strict=False):
             if changed := changed_parts(plain, restored):
                 return f"{blueprint.cls.__name__}.{methods} {describe_loss(changed)}"
@@ -55,7 +61,8 @@ def _observe(
         for number, step in enumerate(history):
             is_outer = not OUTER_STEPS <= number < len(history) - OUTER_STEPS
             if is_outer and round_trips:
-                second.restore(io.BytesIO(snapshot_of(second)))
+                with suppress(*_UNSAVED):
+                    second.restore(io.BytesIO(snapshot_of(second)))
             if isinstance(step, Entry):
                 result = b"".join(results_digest([reply[1:]]) for _, reply in second.apply(step))  # without the status
                 methods = second.observer.results.commands_between(step.index - 1, step.index)
@@ -64,4 +71,9 @@ def _observe(
                 methods = [*map(second.observer.method_of, machine.decode_packet_calls(step))]
             else:
                 continue
-            yield " or ".join(methods), {"its result": result, **(machine.attribute_digests() if is_outer else {})}
+            observation = {"its result": result}
+            if is_outer:
+                with suppress(*_UNSAVED):
+                    machine.omit_unstable_classes()
+                    observation |= machine.attribute_digests()
+            yield " or ".join(methods), observation

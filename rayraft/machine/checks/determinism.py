@@ -33,6 +33,7 @@ from rayraft.machine.code.classes import local_classes, unpack_class
 from rayraft.machine.hashing.images import ImageFinder
 from rayraft.machine.hashing.linear import linear_digest
 from rayraft.machine.hashing.tags import UNTAGGED, TaggedContent
+from rayraft.machine.hashing.unstable import unstable_classes
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.pickling.by_value import pickle_with_visitor
 from rayraft.machine.pickling.recursion import save_to_bytes, with_fixed_limit
@@ -235,18 +236,22 @@ def check_determinism(
         )
     class_state, limit = ClassState(machine), sys.getrecursionlimit()
     try:
-        outcome = _check_in_process(build(), commands)
+        first = build()
+        outcome = _check_in_process(first, commands)
         changed = {name for _, name in class_state.changed_attributes()}
         class_state.restore_attributes({})
         if changed:  # it may only be a cache, so rerun without it and expect the same results and state
             fresh, answers = build(), []
+            fresh.unstable_classes = first.unstable_classes
             for number, command in commands.items():
                 answers.append(_apply_command(fresh, number, command))
                 class_state.restore_attributes({})
             if (answers, fresh.linear_digest()) != outcome:
                 originals = {name: value for name, value in class_state.original_values.items() if name in changed}
                 raise StateDiverged(class_state_message(machine, originals))
-        _check_round_trips(build(), planned)
+        second = build()
+        second.unstable_classes = first.unstable_classes
+        _check_round_trips(second, planned)
     except StateNotPreserved as error:
         raise StateDiverged(str(error)) from None
     finally:  # leave the caller's process unchanged
@@ -303,7 +308,10 @@ def _check_in_process(machine: ObjectMachine, commands: dict[int, bytes]) -> tup
     Return the results of the commands and a digest of the state.
     """
     APPLY_CONTEXT.time = 0
-    answers = [_apply_command(machine, number, command) for number, command in commands.items()]
+    answers = []
+    for number, command in commands.items():
+        answers.append(_apply_command(machine, number, command))
+        machine.omit_unstable_classes()
     digest = machine.linear_digest()
     before = machine.linear_digest(TaggedContent(UNTAGGED, omits_images=True))
     machine.restore(io.BytesIO(save_to_bytes(machine.save)))
@@ -342,7 +350,7 @@ def _reply_digest(reply: bytes) -> bytes:
             results.append(unwrap_result(result))  # those before an exception count too
     except BaseException as error:  # a user's method may raise anything
         results.append(type(error))
-    return linear_digest(results, ImageFinder(omits_images=True))
+    return linear_digest(results, ImageFinder(omits_images=True), omitted=unstable_classes(results))
 
 
 def changed_parts(plain: Observation, restored: Observation) -> list[str]:

@@ -4,6 +4,7 @@ import math
 import time
 from array import array
 from collections import Counter, deque
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -36,7 +37,8 @@ class OverLimit(BaseException):
 class AttributeHasher:
     """Hashes one object repeatedly, and gives up on attributes that are too large, too slow or unpicklable."""
 
-    def __init__(self) -> None:
+    def __init__(self, hash_value: Callable[..., bytes] = linear_digest) -> None:
+        self._hash_value = hash_value
         self._failures = Counter[str]()
 
     def digests(self, obj: Any, tag: str) -> dict[str, bytes | None] | None:
@@ -52,7 +54,7 @@ class AttributeHasher:
         if self._failures[name] < MAX_FAILURES and time.thread_time() < deadline:
             with suppress(Exception, OverLimit):
                 content = TaggedContent(tag)
-                return linear_digest(value, content.images, content.without_rows, partial(_check_limits, deadline))
+                return self._hash_value(value, content.images, content.without_rows, partial(_check_limits, deadline))
             self._failures[name] += 1
         return None
 

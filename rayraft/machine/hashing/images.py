@@ -13,7 +13,7 @@ from rayraft.machine.hashing.content import PACKAGES_HASHED_BY_CONTENT, state_co
 from rayraft.machine.hashing.digest import DIGEST_HOOK
 from rayraft.machine.pickling.state import cached_property_names
 
-_PICKLING_HOOKS = frozenset({"__reduce__", "__reduce_ex__", "__getstate__"})
+PICKLING_HOOKS = frozenset({"__reduce__", "__reduce_ex__", "__getstate__"})
 _IMAGE_TYPE_IDS = frozenset({id(bytes), id(bytearray)})
 _KNOWN_PACKAGES = sys.stdlib_module_names | PACKAGES_HASHED_BY_CONTENT | {"rayraft"}
 
@@ -23,7 +23,7 @@ def may_make_image(cls: type) -> bool:
     """Return whether instances are hashed through a pickling hook that may depend on more than their value."""
     if hasattr(cls, DIGEST_HOOK):
         return False
-    with_hooks = [base for base in cls.__mro__ if not _PICKLING_HOOKS.isdisjoint(vars(base))]
+    with_hooks = [base for base in cls.__mro__ if not PICKLING_HOOKS.isdisjoint(vars(base))]
     packages = {str(base.__module__).partition(".")[0] for base in with_hooks}
     return cls in [*copyreg.dispatch_table] or not packages <= _KNOWN_PACKAGES
 

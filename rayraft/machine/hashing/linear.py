@@ -56,14 +56,16 @@ def linear_digest(
     images: ImageFinder | None = None,
     stand_in: Callable[[Any], Any] = state_content,
     watch: Callable[[Any], object] = id,
+    omitted: Collection[str] = (),
 ) -> bytes:
     """Return 16 bytes that ignore identity and the order of sets and attributes. The order of dicts counts.
 
     ``images`` notes or omits the bytes that pickling hooks make. ``stand_in`` returns what to hash in place of an
     object. It sees the first object of each class, and every one of a class that is hashed by its content.
-    ``watch`` sees each part that may be large before it is read, and can end the work by raising.
+    ``watch`` sees each part that may be large before it is read, and can end the work by raising. Instances of the
+    ``omitted`` classes count only by that name (`rayraft.machine.hashing.unstable`).
     """
-    return _Graph(images or ImageFinder(), stand_in, watch).digest([value])
+    return _Graph(images or ImageFinder(), stand_in, watch, omitted).digest([value])
 
 
 def in_name_order(state: Any, owner: Any) -> Any:
@@ -87,8 +89,15 @@ class _Class(NamedTuple):
 class _Graph:
     """The vertices of one value. ``_links`` and ``_budget`` belong to the one that is being described."""
 
-    def __init__(self, images: ImageFinder, stand_in: Callable[[Any], Any], watch: Callable[[Any], object]) -> None:
+    def __init__(
+        self,
+        images: ImageFinder,
+        stand_in: Callable[[Any], Any],
+        watch: Callable[[Any], object],
+        omitted: Collection[str],
+    ) -> None:
         self._watch = watch
+        self._omitted = omitted
         self._stand_in = stand_in
         self._images = images
         self._vertices: list[Any] = []
@@ -191,7 +200,7 @@ class _Graph:
 
     def _parts_of(self, known: _Class, value: Any) -> tuple[Any, ...]:
         """Return what stands for an object, which is usually what pickle would store."""
-        parts = self._parts.get(id(value))
+        parts = () if known.name in self._omitted else self._parts.get(id(value))
         if parts is None:
             self._watch(value)
             parts = self._special_parts(known, value) if known.is_special else None

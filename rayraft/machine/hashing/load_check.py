@@ -5,7 +5,6 @@ differs from the digests in its log and from its peers, although no command is a
 ends with the hash that the object had. A node reads it only once its digest differs.
 """
 
-import sys
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, BinaryIO
@@ -17,26 +16,26 @@ from rayraft.machine.hashing.content import state_content
 from rayraft.machine.hashing.digest import DIGEST_HOOK
 from rayraft.machine.hashing.images import ImageFinder
 from rayraft.machine.hashing.linear import in_name_order, is_record, linear_digest
+from rayraft.machine.hashing.tags import omitted_classes
+from rayraft.machine.hashing.unstable import TRUSTED_PACKAGES
 from rayraft.machine.pickling.state import object_state
-
-_TRUSTED_PACKAGES = sys.stdlib_module_names | {"rayraft"}  # see `rayraft.machine.hashing.builtin_forms`
 
 
 class SavedHash(msgspec.Struct, array_like=True):
     """Follows the object in a snapshot. Version 2.0.0 does not read it."""
 
-    conditions: str  # the class version and the digest tag
+    conditions: str  # the class version, the digest tag and the classes that are left out
     digest: bytes
 
 
 def may_load_differently(classes: Iterable[type]) -> bool:
     """Return whether any of these classes has its own code for saving its instances."""
-    return any(str(cls.__module__).partition(".")[0] not in _TRUSTED_PACKAGES and not is_record(cls) for cls in classes)
+    return any(str(cls.__module__).partition(".")[0] not in TRUSTED_PACKAGES and not is_record(cls) for cls in classes)
 
 
 def write_hash(stream: BinaryIO, obj: Any, conditions: str) -> None:
     try:
-        digest = _object_digest(obj)
+        digest = _object_digest(obj, conditions)
     except Exception:  # the object's hooks may raise anything, and the snapshot is complete without this
         return
     stream.write(msgspec.msgpack.encode(SavedHash(conditions, digest)))
@@ -50,7 +49,7 @@ def changed_hash(stream: BinaryIO, copy: Any, conditions: str) -> bytes | None:
     with suppress(msgspec.DecodeError):  # the snapshot has none
         saved = msgspec.msgpack.decode(stream.read(), type=SavedHash)
         is_comparable = _without_packages(saved.conditions) == _without_packages(conditions)
-        if is_comparable and (digest := _object_digest(copy)) != saved.digest:
+        if is_comparable and (digest := _object_digest(copy, saved.conditions)) != saved.digest:
             return digest
     return None
 
@@ -59,12 +58,12 @@ def _without_packages(conditions: str) -> str:
     return conditions.partition(":")[0]
 
 
-def _object_digest(obj: Any) -> bytes:
+def _object_digest(obj: Any, conditions: str) -> bytes:
     """Leave out images, so that a replay is still compared in all else (`rayraft.machine.hashing.images`)."""
     images = ImageFinder(omits_images=True)
     state = getattr(type(obj), DIGEST_HOOK, object_state)(obj)
     state = images.comparable_state(obj, in_name_order(state, obj))
-    return linear_digest(state, images, _content_without_rows)
+    return linear_digest(state, images, _content_without_rows, omitted=omitted_classes(conditions))
 
 
 def _content_without_rows(value: Any) -> Any:

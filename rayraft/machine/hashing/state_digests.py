@@ -1,6 +1,7 @@
 """The hashes of a node's whole state, in the forms that replicas, operators and tests compare."""
 
 import hashlib
+from contextlib import suppress
 from typing import BinaryIO
 
 from rayraft.machine.checks.packages import PYTHON
@@ -48,9 +49,22 @@ class StateDigests:
         if changed is not None:
             self._reload_tag = tags.RELOADED + changed.hex()
 
+    def omit_unstable_classes(self) -> None:
+        """Search the state for them. If there are new ones, change the `comparison_tag`."""
+        with suppress(Exception):  # nothing shows that they are the cause
+            self._machine.omit_unstable_classes()
+
+    def omit_classes_of(self, tag: str) -> None:
+        """Leave out what another digest has left out, so as to be comparable with its node."""
+        self._machine.unstable_classes |= tags.omitted_classes(tag)
+
     @property
     def _conditions(self) -> str:
-        return f"{self._machine.version} {tags.tag_of(self._inputs.environment)}"
+        return f"{self._machine.version} {tags.tag_of(self._inputs.environment)}{self._omitted_tag}"
+
+    @property
+    def _omitted_tag(self) -> str:
+        return "".join(f"{tags.OMITTED}{name};" for name in sorted(self._machine.unstable_classes))
 
     @property
     def tag(self) -> str:
@@ -64,7 +78,7 @@ class StateDigests:
     def comparison_tag(self) -> str:
         """Like `tag`, for the result of `for_comparison`."""
         if self._sessions.hashes_linearly:
-            return self.tag + tags.LINEAR + self._reload_tag
+            return self.tag + tags.LINEAR + self._reload_tag + self._omitted_tag
         return self.tag + tags.CHUNKED if self._sessions.rules >= CHUNK_RULES else self.tag
 
     def with_logged_packages(self, tag: str) -> str:

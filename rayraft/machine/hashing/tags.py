@@ -24,6 +24,7 @@ _SCHEME_WITH_PICKLED_ENUMS = 2  # it differs from scheme 3 only where Python pic
 ENUMS_TAG = f"{DIGEST_SCHEME}:enums"
 CORRECTED = "+corrected"  # in a tag if a corrected class has loaded the state, which it may have changed
 RELOADED = "+reloaded:"  # in a tag if loading has changed the hash of the object; the new hash follows
+OMITTED = "+omitted:"  # in a tag before the name of each class that the digest leaves out, which ends with ";"
 CHUNKED = "+chunks"  # in the tag of a comparison whose digests use `rayraft.machine.hashing.columns`
 LINEAR = "+linear"  # likewise for `rayraft.machine.hashing.linear`
 HAS_ENUMS = 2  # a flag in the last byte of `StateDigests.for_comparison`
@@ -33,6 +34,10 @@ HASHES_AS_LOGGED = 8  # likewise: the logged packages are not this node's, but w
 
 def tag_of(environment: InstalledPackages | None, scheme: int = DIGEST_SCHEME) -> str:
     return UNTAGGED if environment is None else f"{scheme}:{environment.id:x}"
+
+
+def omitted_classes(tag: str) -> set[str]:
+    return {part.partition(";")[0] for part in tag.split(OMITTED)[1:]}
 
 
 def has_foreign_rows(rows: RowStore, saved_tag: str, environment: InstalledPackages | None) -> bool:

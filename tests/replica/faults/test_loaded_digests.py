@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 import rayraft
-from rayraft.machine.hashing.tags import RELOADED
+from rayraft.machine.hashing.tags import OMITTED, RELOADED
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
 from tests.machine.support import run, saved
@@ -97,8 +97,8 @@ def test_group_restarts_again_and_again(cls: type, shape: dict[str, Any]) -> Non
     assert not any(group[node].counters.rebuilt for node in full_nodes(group))
 
 
-@pytest.mark.parametrize("cls", [Indexed, AddressedIndexed])
-def test_restarted_follower_is_not_rebuilt_and_still_records_snapshots(cls: type) -> None:
+@pytest.mark.parametrize(("cls", "mark"), [(Indexed, RELOADED), (AddressedIndexed, OMITTED)])
+def test_restarted_follower_is_not_rebuilt_and_still_records_snapshots(cls: type, mark: str) -> None:
     group = with_logged_digest(cls)
     node = group.followers()[0].raft.id
     group.kill(node)
@@ -111,7 +111,7 @@ def test_restarted_follower_is_not_rebuilt_and_still_records_snapshots(cls: type
     group.rest(1.0)
     compare(group)
     group.rest(1.0)
-    assert RELOADED in group[node].machine.digests.comparison_tag
+    assert mark in group[node].machine.digests.comparison_tag
     assert not group[node].counters.rebuilt
     assert object_of(group[node]).notes == ["first"] * 5
     assert group[node].recorded_snapshot.index > recorded
