@@ -44,7 +44,7 @@ class SplittingSink:
             self._add_payload(data)
             return
         rest = memoryview(bytes(data))
-        if not self.parts:
+        if not self._left_in_frame and bytes(rest[:1]) == pickle.PROTO:  # again after a `constants_prefix`
             self.parts.append(rest[:_PROTOCOL_BYTES])
             rest = rest[_PROTOCOL_BYTES:]
         if not self._left_in_frame and bytes(rest[:1]) == pickle.FRAME:

@@ -12,6 +12,7 @@ import queue
 import random
 import threading
 import tracemalloc
+import weakref
 from functools import partial
 
 import cloudpickle
@@ -93,6 +94,29 @@ def test_views_sentinels_and_generators_keep_working():
     state["scores"]["b"] = 2
     assert (state["part"].tolist(), [*state["names"]], state["best"]) == ([1, 1], ["a", "b"], UNSET)
     assert state["rng"].random() == rng.random()
+
+
+REMOVED = "<removed task>"
+
+
+@pytest.mark.parametrize("data", [b"", bytes(LARGE)], ids=["small", "large"])
+def test_a_string_constant_keeps_its_identity_in_every_save(data):
+    class Tasks:
+        def is_removed(self, task):
+            return task is REMOVED
+
+    codec = codec_for(Tasks())
+    for _ in range(2):
+        state = codec_for(Tasks()).load_state(save(codec, tasks=[REMOVED, REMOVED.encode().decode()], data=data))
+        assert [*map(Tasks().is_removed, state["tasks"])] == [True, False]
+        assert state["data"] == data
+
+
+def test_weak_references_follow_their_referent():
+    link = Link()
+    state = restarted(link=link, proxy=weakref.proxy(link), index=weakref.WeakValueDictionary(a=link))
+    state["link"].next = 1
+    assert (state["proxy"].next, state["index"]["a"].next) == (1, 1)
 
 
 def test_a_long_chain_is_saved():

@@ -91,3 +91,10 @@ def closure_values(function: FunctionType) -> dict[str, Any]:
         with suppress(ValueError):
             values[name] = cell.cell_contents
     return values
+
+
+def parameter_defaults(function: FunctionType) -> list[tuple[str, Any]]:
+    """Return the name and the default of each parameter that has one, beginning with the last positional one."""
+    names = function.__code__.co_varnames[: function.__code__.co_argcount]
+    positional = zip(reversed(names), reversed(function.__defaults__ or ()), strict=False)
+    return [*positional, *(function.__kwdefaults__ or {}).items()]

@@ -10,6 +10,7 @@ from rayraft.machine.disk.rows import CURRENT, RowStore
 from rayraft.machine.disk.tables import MEMORY_TABLES, MISSING, MemoryTable, SavedTable, SortedTable, StoredTable
 from rayraft.machine.disk.values import encode_record
 from rayraft.machine.pickling.by_value import pickle_with_visitor
+from rayraft.machine.pickling.fidelity.weak import reduce_weak
 from rayraft.machine.pickling.locks import reduce_lock
 from rayraft.machine.pickling.recursion import dumping_state, is_dumping_state
 
@@ -337,7 +338,7 @@ def has_disk_dict_in_memory(get_state: Callable[[], Any]) -> bool:
         if type(obj) is DiskDict and isinstance(obj._table, MemoryTable):
             found.append(obj)
             return dict, ()
-        return reduce_lock(obj)
+        return reduce_lock(obj) or reduce_weak(obj)
 
     try:
         with dumping_state():

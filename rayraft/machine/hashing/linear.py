@@ -36,6 +36,7 @@ from rayraft.machine.hashing.digest import (
 from rayraft.machine.hashing.graph import Edges, partition
 from rayraft.machine.hashing.images import ImageFinder, may_make_image
 from rayraft.machine.pickling.by_value import dumps_without_source
+from rayraft.machine.pickling.fidelity.weak import is_weak_class
 from rayraft.machine.pickling.locks import is_lock_class
 from rayraft.machine.pickling.state import cached_property_names
 from rayraft.util.plain_trees import plain_bytes
@@ -375,7 +376,9 @@ def _without_caches(state: Any, owner: Any, caches: frozenset[str]) -> Any:
 def _traits(cls: type) -> tuple[bool, bool, bool, frozenset[str]]:
     """Return the last fields of `_Class`."""
     packages = {str(base.__module__).partition(".")[0] for base in cls.__mro__}
-    has_content = has_converter(cls) or is_lock_class(cls) or not packages.isdisjoint({"torch", "polars"})
+    has_content = (
+        has_converter(cls) or is_lock_class(cls) or is_weak_class(cls) or not packages.isdisjoint({"torch", "polars"})
+    )
     is_special = has_content or hasattr(cls, DIGEST_HOOK) or issubclass(cls, (set, frozenset, *ITERATORS))
     caches = cached_property_names(cls)
     only_attributes = not is_special and not caches and _pickles_only_attributes(cls)

@@ -9,6 +9,7 @@ from typing import Any
 from rayraft.machine.code.functions import closure_values, underlying_functions, used_globals
 from rayraft.machine.code.layout import attributes_of
 from rayraft.machine.pickling.by_value import dumps_without_source, pickle_with_visitor
+from rayraft.machine.pickling.fidelity.weak import reduce_weak
 from rayraft.machine.pickling.locks import reduce_lock, replacement_for, saves_locks
 from rayraft.machine.pickling.recursion import dumping_state
 from rayraft.machine.pickling.state import added_attributes, object_state, state_attributes
@@ -34,7 +35,7 @@ def is_picklable(value: Any, owner: type | None = None, holders: Sequence[Any] =
     """``owner`` is the class in whose state the value is, if any. References back to ``holders`` are not followed."""
 
     def reduce(part: Any) -> tuple[Any, ...] | None:
-        return (object, ()) if any(part is holder for holder in holders) else reduce_lock(part)
+        return (object, ()) if any(part is holder for holder in holders) else reduce_lock(part) or reduce_weak(part)
 
     try:
         if owner is not None and saves_locks(owner):

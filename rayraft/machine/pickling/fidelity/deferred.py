@@ -18,10 +18,15 @@ class Deferred:
         raise NotImplementedError
 
 
+def from_reduced(reduced: tuple[Any, ...]) -> Deferred:
+    """Return a value that is pickled as this reduce tuple."""
+    deferred = Deferred(None)
+    deferred._reduced = reduced
+    return deferred
+
+
 def followed_by(reduced: Any, setter: Any, value: Any) -> tuple[Any, ...]:
     """Return a reduce tuple that builds an object from ``reduced``, and then calls ``setter(obj, value)``."""
     if len(reduced) > 2:  # a reduce tuple has only one state
-        inner = Deferred(None)
-        inner._reduced = reduced
-        reduced = getitem, ((inner,), 0)
+        reduced = getitem, ((from_reduced(reduced),), 0)
     return *reduced, value, None, None, setter

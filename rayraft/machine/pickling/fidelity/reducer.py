@@ -9,16 +9,18 @@ from types import FunctionType, MappingProxyType, MethodType
 from typing import Any
 
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
+from rayraft.machine.pickling.by_value import SourcePickler
 from rayraft.machine.pickling.fidelity.arrays import ArrayReducer
-from rayraft.machine.pickling.fidelity.constants import constants_in_use, constants_of, is_sentinel
-from rayraft.machine.pickling.fidelity.identity import reduce_owner, reduce_owner_method, reduce_sentinel
+from rayraft.machine.pickling.fidelity.constants import compared_constants, constants_in_use, constants_of, is_sentinel
+from rayraft.machine.pickling.fidelity.identity import reduce_constant, reduce_method, reduce_owner, reduce_sentinel
 from rayraft.machine.pickling.fidelity.losses import HELD_LOCK, MEMORY_VIEW, Losses, constant_identity
 from rayraft.machine.pickling.fidelity.subclasses import PICKLING_HOOKS, builtin_base, overrides, subclass_reducer
 from rayraft.machine.pickling.fidelity.survey import Survey, Traversal, is_pandas_class, is_subclass
 from rayraft.machine.pickling.fidelity.tensors import TensorReducer
+from rayraft.machine.pickling.fidelity.weak import is_weak_class, reduce_weak
 from rayraft.machine.pickling.locks import is_held, is_lock_class, reduce_lock, replacement_for, saves_locks
 from rayraft.machine.pickling.reducers import ClosurePickler, value_reducer
-from rayraft.machine.wire.requests import SHARED_CLOSURE_RULES, SHARED_REDUCER_RULES
+from rayraft.machine.wire.requests import IDENTITY_RULES, SHARED_CLOSURE_RULES, SHARED_REDUCER_RULES
 
 Reduce = Callable[[Any], Any]
 _DICT_VIEWS = {
@@ -68,10 +70,17 @@ def _reducer_chooser(owners: Sequence[Any], traverse: Traversal, losses: Losses)
     names = {id(value): name for name, value in reversed(constants.items())}
     owner_ids = set(map(id, owners))
     kinds_with_identity = {id(type(each)) for each in (*owners, *constants.values())}
+    is_older = APPLY_CONTEXT.predates(IDENTITY_RULES)
+    compared = {} if is_older else compared_constants(cls)
+    compared_names = {id(value): name for name, value in compared.items()}
+    compared_kinds = {id(type(each)) for each in compared.values()}
 
     def reduce_identity(obj: Any) -> Any:
         if id(obj) in owner_ids:
             return reduce_owner(obj) if obj is owners[0] else (getitem, ((owners[0],), 0))
+        name = compared_names.pop(id(obj), None)  # only once, because it may refer to itself
+        if name is not None and (reduced := reduce_constant(cls, name, obj)):
+            return reduced
         if (name := names.get(id(obj))) is not None:
             if is_sentinel(obj):
                 return reduce_sentinel(name, obj)
@@ -102,8 +111,10 @@ def _reducer_chooser(owners: Sequence[Any], traverse: Traversal, losses: Losses)
             return reduce_waitable
         if id(kind) in kinds_with_identity:
             return reduce_identity
+        if is_weak_class(kind) and not is_older:
+            return reduce_weak
         if kind is MethodType:
-            return lambda method: reduce_owner_method(method) if id(method.__self__) in owner_ids else NotImplemented
+            return lambda method: reduce_method(method) if id(method.__self__) in owner_ids else NotImplemented
         if id(kind) in _DICT_VIEWS or kind is MappingProxyType:
             return _reduce_dict_view
         if kind is memoryview:
@@ -116,7 +127,8 @@ def _reducer_chooser(owners: Sequence[Any], traverse: Traversal, losses: Losses)
             return tensors.reduce
         if is_subclass(kind, "torch", "TypedStorage"):
             return tensors.reduce_storage
-        return arrays.reduce_pandas if is_pandas_class(kind) else value_reducer(kind)
+        default = reduce_identity if id(kind) in compared_kinds and kind not in SourcePickler.dispatch_table else None
+        return arrays.reduce_pandas if is_pandas_class(kind) else value_reducer(kind) or default
 
     return choose
 
