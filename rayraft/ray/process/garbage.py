@@ -6,7 +6,7 @@ from collections.abc import Callable
 import rayraft.replica.memory.heap as heap
 from rayraft.machine.user_code import is_user_code_running
 from rayraft.raft.types import Extension, NodeId
-from rayraft.replica.memory.forked import ChildFailed
+from rayraft.replica.memory.forked import ChildFailed, survives_fork
 from rayraft.replica.memory.headroom import headroom
 from rayraft.replica.memory.state_reader import StateReader
 from rayraft.replica.replica import Replica
@@ -15,6 +15,7 @@ TICK_SECONDS = 1.0
 TRIAL_INTERVAL_SECONDS = 600.0  # for a state that changes without growing
 SHORT_PAUSE_SECONDS = 0.25  # disturbs clients little more than a leadership transfer
 MAX_WAIT_SECONDS = 30.0  # for a grant; multiplied by the node's rank, so that nodes still take turns
+BLIND_GROWTH_FACTOR = 4.0  # without a trial, each search is a pause, and most growth is live data
 REQUEST, GRANT = "gc-request", "gc-grant"
 
 
@@ -22,7 +23,7 @@ class CycleCollector:
     """Frees the cycles among frozen objects (`rayraft.replica.memory.heap`).
 
     1. A collection is due only after a trial in a forked child has found garbage, or if the heap has grown and no trial
-       is possible.
+       is possible. It must then have grown much more, unless there is no room for the copies that a snapshot makes.
     2. A long collection needs a grant from the leader, which gives one at a time, while every voter responds. A leader
        goes last, and transfers leadership first.
     3. Memory stays bounded: a node does without a grant if it is alone, is out of memory or has waited too long.
@@ -77,12 +78,16 @@ class CycleCollector:
             self._collect()
 
     def _start_trial_if_due(self) -> None:
-        self._has_grown = heap.HeapSize.measure().has_outgrown(self._baseline)
+        size, earlier = heap.HeapSize.measure(), self._baseline
+        may_wait = not survives_fork() and 2 * size.resident < headroom()
+        self._has_grown = size.has_outgrown(earlier, BLIND_GROWTH_FACTOR if may_wait else heap.GROWTH_FACTOR)
         if self._has_grown or self._is_periodic_trial_due():
             self._reset_baseline()
             self._trial.skips_next_fork = False  # a trial cannot run in a thread instead
-            if not self._trial.try_fork(heap.trial_collection) and self._has_grown:
-                self._schedule(math.inf)
+            if not self._trial.try_fork(heap.trial_collection):
+                self._baseline = earlier  # nothing was searched, so slow growth must add up
+                if self._has_grown:
+                    self._schedule(math.inf)
 
     def _poll_trial(self) -> None:
         try:
@@ -129,7 +134,7 @@ class CycleCollector:
         self._deadline = None
         self._reset_baseline()
         if (seconds := self._replica.clock() - began) > SHORT_PAUSE_SECONDS:
-            self._record_event(f"paused for {seconds:.1f} s to collect reference cycles")
+            self._record_event(f"paused for {seconds:.1f} s to search for reference cycles")
 
     def check(self) -> None:
         assert self._deadline is None or not self._trial.busy, "1: a collection follows its trial"

@@ -16,6 +16,7 @@ from rayraft.replica.memory.headroom import headroom, heap_bytes
 from rayraft.util.linux import trim_heap
 
 GC_THRESHOLD = 10_000  # allocations; exceeds those of in-flight calls, which reference counting frees
+GROWTH_FACTOR = 1.5  # of the heap, between two searches for cycles
 MIN_GROWTH_BYTES = 16 << 20
 MIN_GARBAGE_FRACTION = 0.1  # of the heap; less is not worth a pause
 TRIM_DELAY_SECONDS = 2.0
@@ -32,11 +33,11 @@ class HeapSize(NamedTuple):
     def measure(cls) -> HeapSize:
         return cls(sys.getallocatedblocks(), heap_bytes())
 
-    def has_outgrown(self, earlier: HeapSize) -> bool:
-        """Return whether the heap has grown by half, or has used half of the headroom that it had."""
+    def has_outgrown(self, earlier: HeapSize, factor: float = GROWTH_FACTOR) -> bool:
+        """Return whether the heap has grown by ``factor``, or has used half of the headroom that it had."""
         growth = self.resident - earlier.resident
-        return self.blocks > 1.5 * earlier.blocks or (
-            growth > MIN_GROWTH_BYTES and growth > min(earlier.resident // 2, headroom())
+        return self.blocks > factor * earlier.blocks or (
+            growth > MIN_GROWTH_BYTES and growth > min((factor - 1) * earlier.resident, headroom())
         )
 
 

@@ -11,10 +11,12 @@ import pytest
 import rayraft.ray.process.garbage as garbage
 import rayraft.replica.memory.heap as heap
 from rayraft.raft.types import Extension, NodeId
+from rayraft.replica.memory import state_reader
 from rayraft.replica.memory.state_reader import InlineReader
 from tests.replica.support import Group
 
 PAUSE_SECONDS = 4
+NEEDS_LINUX = pytest.mark.skipif(sys.platform != "linux", reason="measures resident memory in /proc")
 
 
 class Collected(NamedTuple):
@@ -103,7 +105,41 @@ def test_a_single_node_finds_garbage_without_growing(monkeypatch: pytest.MonkeyP
     assert len(run(Group(voters=(1,)), monkeypatch, 20, grows=False)) == 1
 
 
+@pytest.mark.parametrize(("free_megabytes", "collected_at"), [(10_000, [410]), (300, [160])])
+def test_a_node_that_cannot_fork_lets_its_heap_grow_while_it_has_room(
+    monkeypatch: pytest.MonkeyPatch, free_megabytes: int, collected_at: list[int]
+) -> None:
+    group, megabytes, collections = Group(voters=(1,)), 100, list[int]()
+    for module in garbage, state_reader:
+        monkeypatch.setattr(module, "survives_fork", lambda: False)
+    for module in garbage, heap:
+        monkeypatch.setattr(module, "headroom", lambda: free_megabytes << 20)
+    monkeypatch.setattr(garbage, "TRIAL_INTERVAL_SECONDS", 0)  # a trial that could not run must not hide growth
+    monkeypatch.setattr(heap.HeapSize, "measure", lambda: heap.HeapSize(0, megabytes << 20))
+    monkeypatch.setattr(heap, "collect_young", lambda: None)
+    monkeypatch.setattr(heap, "collect_all", lambda: collections.append(megabytes))
+    node = group.elect()
+    collector = garbage.CycleCollector(node, print)
+    while megabytes < collected_at[-1]:
+        megabytes += 10
+        node.raft.propose_preferred_leaders([1] if megabytes % 20 else [])
+        group.rest(0.1)
+        collector.tick()
+    assert collections == collected_at
+
+
 @pytest.mark.long
-def test_a_real_heap() -> None:
-    command = [sys.executable, "-m", "tests.replica.memory.heap_scenarios"]
-    assert subprocess.check_output(command, cwd=Path(__file__).parents[3], text=True) == "finalized\n" * 3
+@pytest.mark.parametrize(
+    ("scenario", "finalizers"),
+    [
+        pytest.param("frozen_cycles_are_found_and_freed 1000 60000", 0, marks=NEEDS_LINUX),
+        ("frozen_cycles_are_found_and_freed 300000 0", 0),
+        ("no_collection_visits_a_growing_or_loading_state", 0),
+        ("young_cycles_need_no_full_collection", 0),
+        ("only_the_node_runs_finalizers", 3),
+    ],
+)
+def test_a_real_heap(scenario: str, finalizers: int) -> None:
+    command = [sys.executable, "-m", "tests.replica.memory.heap_scenarios", *scenario.split()]
+    done = subprocess.run(command, cwd=Path(__file__).parents[3], text=True, capture_output=True, check=False)
+    assert (done.returncode, done.stdout) == (0, "finalized\n" * finalizers), done.stderr

@@ -1,9 +1,12 @@
-"""Scenarios for `test_garbage.py`. Freezing changes the whole process, so they run in their own."""
+"""Scenarios for `test_garbage.py`. Freezing changes the whole process, and a trial measures all of it, so each
+runs in its own.
+"""
 
 import gc
 import os
 import pickle
 import sys
+import threading
 import weakref
 
 import rayraft.replica.memory.heap as heap
@@ -21,7 +24,11 @@ class NoisyRing(Ring):
 
 
 def finds_garbage() -> bool:
-    return bool(fork(heap.trial_collection, background=False).wait(60))
+    has_found = bool(fork(heap.trial_collection, background=False).wait(60))
+    # While the thread that reaps the child is in a collection of its own, Python skips those of this thread.
+    for thread in set(threading.enumerate()) - {threading.current_thread()}:
+        thread.join()
+    return has_found
 
 
 def no_collection_visits_a_growing_or_loading_state() -> None:
@@ -65,10 +72,6 @@ def only_the_node_runs_finalizers() -> None:
 
 
 if __name__ == "__main__":
+    scenario, *arguments = sys.argv[1:]
     heap.start_freezing()
-    if sys.platform == "linux":
-        frozen_cycles_are_found_and_freed(1000, 60_000)
-    frozen_cycles_are_found_and_freed(300_000, 0)
-    no_collection_visits_a_growing_or_loading_state()
-    young_cycles_need_no_full_collection()
-    only_the_node_runs_finalizers()
+    globals()[scenario](*map(int, arguments))
