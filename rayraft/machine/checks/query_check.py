@@ -68,7 +68,8 @@ class QueryCheck:
         self._has_deep_guard = False  # a guard has changed more than a shallow snapshot can restore
         self._hasher = AttributeHasher()
         self._is_cheap = True
-        self.is_comparing = False
+        self.is_reading_state = False  # for a digest, or for the copy that a peek gets
+        self.is_disposable = False  # whether this is a forked child that exits after one call
         self.seconds_spent = 0.0  # on all comparisons of digests
         self._paid_until = 0.0  # when the time spent on samples is within their share again
         self._fingerprint: Fingerprint | None = None  # of the present state
@@ -247,11 +248,11 @@ class QueryCheck:
 
     def _measure[Value](self, take_digest: Callable[[], Value]) -> Value:
         began = time.monotonic()
-        self.is_comparing = True
+        self.is_reading_state = True
         try:
             return take_digest()
         finally:
-            self.is_comparing = False
+            self.is_reading_state = False
             seconds = time.monotonic() - began
             self.seconds_spent += seconds
             if not (self._is_cheap or self._is_first_call):

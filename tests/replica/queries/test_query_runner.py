@@ -13,9 +13,11 @@ import pytest
 
 import rayraft
 from rayraft.client.endpoints import ReplyCallback
+from rayraft.machine import peeking
 from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.checks import query_check
 from rayraft.machine.formats import keyvalue_1
+from rayraft.machine.sharding.routes import PEEK_QUERY
 from rayraft.machine.wire import large_results
 from rayraft.machine.wire.chunks import (
     chunk_has_data,
@@ -465,6 +467,21 @@ class Tickets:
     def take(self) -> int:
         self.counters["tickets"][0] += 1
         return self.counters["tickets"][0]
+
+
+def test_a_peek_in_a_child_makes_no_second_copy(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(peeking, "dump_object", None)
+    with forking(Tickets, slow=PEEK_QUERY) as (_group, tickets):
+        assert [rayraft.peek(tickets, Tickets.take) for _ in range(2)] == [1, 1]
+
+
+def test_peeks_that_share_a_child_do_not_see_each_other() -> None:
+    calls = pack_calls([encode_call(PEEK_QUERY, (Tickets.take,), {})] * 2)
+    answers: list[Any] = []
+    with forking(Tickets, slow=PEEK_QUERY) as (group, _tickets):
+        group.query(group.replica.raft.id, encode_queries(calls), answers.append)
+        until(lambda: answers)
+    assert [*map(unwrap_result, decode_results(answers[0][1:]))] == [(1,), (1,)]
 
 
 @pytest.mark.parametrize("can_fork", [True, False])

@@ -9,9 +9,11 @@ from typing import Any
 import pytest
 
 import rayraft
+from rayraft.machine import peeking
 from rayraft.machine.calls import encode_call
 from rayraft.machine.checks import query_check
 from rayraft.machine.sharding.moves.commands import READ_PAGE
+from rayraft.machine.sharding.routes import PEEK_QUERY
 from rayraft.machine.user_code import UserCall
 from rayraft.machine.wire.chunks import decode_reply_chunk, encode_chunk_request, with_chunked_reply_flags
 from rayraft.machine.wire.requests import Consistency, Status, encode_queries, pack_calls
@@ -78,7 +80,7 @@ class Stalled:
         vars(self.node.reads.query_runner)["_can_fork"] = lambda job, **_: can_fork
         self.tickets: list[bytes] = []
 
-    def run(self, meanwhile: Callable[[], None], method: str = "quote") -> None:
+    def run(self, meanwhile: Callable[[], None], method: str = "quote", argument: Any = "far") -> None:
         """Send the query, and let it finish after ``meanwhile`` has run on the standby thread."""
         outcome: Future[None] = Future()
 
@@ -93,7 +95,7 @@ class Stalled:
 
         runner = self.node.reads.query_runner
         runner.run_event_loop, runner._standby.time_limit = run_event_loop, 0.01
-        queries = encode_queries(pack_calls([encode_call(method, ("far",), {})]), Consistency.STALE, WAIT_TIMEOUT)
+        queries = encode_queries(pack_calls([encode_call(method, (argument,), {})]), Consistency.STALE, WAIT_TIMEOUT)
         self.node.query(with_chunked_reply_flags(queries), self.tickets.append)
         runner.run_event_loop = None
         assert TABLE == {"near": 1, "far": 7}
@@ -157,6 +159,28 @@ def test_slow_check_for_writes_costs_neither_the_leadership_nor_the_process(monk
     monkeypatch.setattr(query_check, "linear_digest", lambda value, watch: bytes(zone_of("far")))
     stalled.run(lambda: stalled.keep_fetching(2 * pausing.MAX_QUERY_PAUSE_SECONDS))
     assert (result_of(stalled.fetch()), stalled.node.raft.term) == ((7, 0), term)
+
+
+def test_slow_copy_for_a_peek_costs_neither_the_leadership_nor_the_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    stalled = Stalled(can_fork=False)
+    term = stalled.node.raft.term
+    monkeypatch.setattr(peeking, "load_object", lambda cls, state: zone_of("far"))
+    stalled.run(lambda: stalled.keep_fetching(2 * pausing.MAX_QUERY_PAUSE_SECONDS), PEEK_QUERY, str)
+    assert (result_of(stalled.fetch()), stalled.node.raft.term) == (("7",), term)
+
+
+def test_endless_function_of_a_peek_restarts_its_node() -> None:
+    stalled = Stalled()
+
+    def meanwhile() -> None:
+        with pytest.raises(rayraft.QueryAborted, match="the node restarts"):
+            stalled.group.rest(query_runner.FETCH_TIMEOUT_SECONDS + 1)
+
+    stalled.run(meanwhile, PEEK_QUERY, quote_far)
+
+
+def quote_far(shop: Shop) -> tuple[int, int]:
+    return shop.quote("far")
 
 
 def check_no_fork_sees_a_half_built_table() -> None:
