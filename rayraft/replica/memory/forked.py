@@ -250,8 +250,6 @@ def _stop_using_openmp_pools() -> None:
         sys.modules["torch"].set_num_threads(1)
     if "faiss" in sys.modules:
         sys.modules["faiss"].omp_set_num_threads(1)
-    with contextlib.suppress(KeyError, AttributeError):  # only the C API has this limit, and old releases lack it
-        sys.modules["lightgbm.basic"]._LIB.LGBM_SetMaxThreads(1)
 
 
 def _exit_with_parent(node: int) -> None:

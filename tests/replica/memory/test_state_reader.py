@@ -278,21 +278,3 @@ def test_process_with_an_initialized_gpu_is_not_forked(forking: StateReader, mon
     assert forking.would_pause()
     with pytest.raises(OSError, match="does not survive a fork"):
         forked.fork(bytes)
-
-
-@pytest.mark.long
-def test_child_can_use_lightgbm_after_the_node_has_started_its_threads() -> None:
-    lightgbm, np = pytest.importorskip("lightgbm"), pytest.importorskip("numpy")
-
-    def predict_in_both() -> list[bytes]:
-        rows = np.arange(400.0).reshape(200, 2)
-        model = lightgbm.train({"verbose": -1}, lightgbm.Dataset(rows, rows[:, 0]), 2)
-
-        def predict() -> bytes:
-            return bytes(model.predict(rows, num_threads=2).tobytes())
-
-        return [predict(), forked.fork(predict, background=False).wait(60)]
-
-    with ThreadPoolExecutor(1) as executor:  # OpenMP's threads end with this one, so they affect no later test
-        in_node, in_child = executor.submit(predict_in_both).result()
-    assert in_child == in_node
