@@ -48,7 +48,7 @@ FEATURES = {  # section: (guide, names)
     "Batches and tracing": ("../guides/calls.md", "Batch Trace FollowerSteps"),
     "Replicated classes": (
         "../guides/classes.md",
-        "now wall_time uuid4 after cancel on_process_exit this_process emit new_token renamed_from peek "
+        "now wall_time uuid4 after cancel on_process_exit this_process emit new_token renamed_from peek modify "
         "get_method Replicated",
     ),
     "Scans, transactions and watches": ("../guides/key-value.md", "iterate transaction watch Watch Change"),

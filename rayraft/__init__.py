@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from rayraft.client.config import ClientConfig as ClientConfig
     from rayraft.client.handle import Batch as Batch
     from rayraft.client.method_names import get_method as get_method
+    from rayraft.client.modifying import modify as modify
     from rayraft.client.paging import iterate as iterate
     from rayraft.client.peeking import peek as peek
     from rayraft.client.process.identity import this_process as this_process
@@ -147,6 +148,7 @@ _MODULE_BY_NAME = {
     "this_process": "rayraft.client.process.identity",
     "get_method": "rayraft.client.method_names",
     "iterate": "rayraft.client.paging",
+    "modify": "rayraft.client.modifying",
     "peek": "rayraft.client.peeking",
     "Result": "rayraft.client.results",
     "Trace": "rayraft.client.trace",

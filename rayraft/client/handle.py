@@ -51,7 +51,7 @@ from rayraft.machine.api.guards import WAITING_METHODS_KEY
 from rayraft.machine.calls import encode_call, encode_fenced
 from rayraft.machine.description import DESCRIBE_CLASS
 from rayraft.machine.pickling.arguments import SealedArguments, SizeCheck
-from rayraft.machine.sharding.routes import PEEK_QUERY
+from rayraft.machine.sharding.routes import MODIFY_COMMAND, PEEK_QUERY
 from rayraft.machine.sharding.shard import THIS_SHARD_ONLY, Elsewhere, encode_broadcast
 from rayraft.machine.streamed_queries import STREAMED_METHODS
 from rayraft.util.main_module import rename_script
@@ -562,7 +562,7 @@ def is_waiting(group: Group, name: str) -> bool:
 
 def _is_command(group: Group, name: str) -> bool:
     """Return True for a command and False for a query. Raise AttributeError if ``name`` is neither."""
-    if name in group.commands:
+    if name in group.commands or name == MODIFY_COMMAND:
         return True
     if name in group.queries or name == PEEK_QUERY:
         return False

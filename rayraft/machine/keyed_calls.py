@@ -21,7 +21,7 @@ from rayraft.machine.idempotency import (
 )
 from rayraft.machine.instance import Instance
 from rayraft.machine.pickling.state import RollbackFailed
-from rayraft.machine.sharding.routes import Route, slot_for_key
+from rayraft.machine.sharding.routes import Route, find_route, slot_for_key
 from rayraft.machine.wire.requests import ACTOR_RULES, KEY_LIFETIME_RULES, KEY_RULES
 from rayraft.util.annotations import signature_of
 
@@ -69,7 +69,9 @@ class KeyedCalls:
         if has_lifetime and not keys.has_room(scope, key, APPLY_CONTEXT.time or 0):
             raise Overloaded(FULL_MESSAGE)
         call = self._admit(encoded)
-        slot = _slot_of(call, self._instance.routes.get(call.method))  # first, since a method may change its arguments
+        slot = _slot_of(
+            call, find_route(self._instance.routes, call.method)
+        )  # first: a method may change its arguments
         try:
             if (outcome := self._run(call)) is NOT_READY:
                 return outcome

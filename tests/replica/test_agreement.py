@@ -2,6 +2,8 @@
 
 import itertools
 from dataclasses import dataclass
+from functools import partial
+from operator import methodcaller
 from typing import Any
 
 import pytest
@@ -10,8 +12,10 @@ import rayraft
 from rayraft.machine.calls import decode_results, encode_call, encode_fenced, encode_keyed
 from rayraft.machine.checks.packages import InstalledPackages
 from rayraft.machine.code.classes import pack_class
+from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.objects import UPGRADE_COMMAND
 from rayraft.machine.replicated import ReplicatedMachine
+from rayraft.machine.sharding.routes import MODIFY_COMMAND
 from rayraft.machine.wire.requests import KEY_RULES, LATEST_RULES, Consistency, Status, encode_request
 from rayraft.raft.types import AnyMessage, Extension, NodeId
 from rayraft.replica import Replica
@@ -471,3 +475,24 @@ def test_upgrade_ends_the_warning_and_the_snapshots() -> None:
     group.call("claim", False)
     assert not group.warnings
     assert group.snapshot_count == snapshot_count
+
+
+@pytest.mark.parametrize("cls", [Desk, KeyValue])
+def test_the_replicas_agree_on_what_each_function_of_modify_has_done(cls: type) -> None:
+    def store_address(state: Any) -> None:
+        (state.add if hasattr(state, "add") else partial(state.put, "address"))(id(state))
+
+    group = Agreeing(cls)
+    for _ in range(5):  # an ordinary command would not be sampled next
+        assert group.call(MODIFY_COMMAND, "one", None, lambda state: 1) == 1
+    assert not group.warnings
+    group.call(MODIFY_COMMAND, "store_address", None, store_address)
+    assert "rayraft.modify is not deterministic" in group.warnings[0]
+    read = methodcaller("state" if cls is Desk else "scan")
+    acknowledged = read(group.elect().machine.instance.obj)
+    group.rest()
+    group.restart_all()
+    assert group.call(MODIFY_COMMAND, "read", None, read) == acknowledged
+    group.rest()
+    assert [read(group[node].machine.instance.obj) for node in group.logs] == [acknowledged] * 3
+    assert not group.warnings

@@ -15,6 +15,7 @@ type MergeFunction = Callable[..., Any]
 HASH_SLOT_COUNT: Final = 1 << 14  # hash slots; each shard owns a range of them
 MAX_SHARDS: Final = 1024
 PEEK_QUERY: Final = "rayraft.peek"  # every object has it; no method can have this name
+MODIFY_COMMAND: Final = "rayraft.modify"  # likewise; its arguments are those of `modify_object`
 _MISSING: Final = object()
 
 
@@ -198,6 +199,10 @@ def default_merge(method: str, answers: list[Any]) -> Any:
     )
 
 
+MODIFY_ROUTE: Final = Route(("name", "key"), key="key")
+_OWN_ROUTES: Final = {PEEK_QUERY: Route(("function",), merge=list), MODIFY_COMMAND: MODIFY_ROUTE}
+
+
 def find_route(routes: Mapping[str, Route], method: str) -> Route | None:
-    """Return the route of one of the class's methods, which are in ``routes``, or of `rayraft.peek`."""
-    return Route(("function",), merge=list) if method == PEEK_QUERY else routes.get(method)
+    """Return the route of one of the class's methods, which are in ``routes``, or of `peek` or `modify`."""
+    return routes.get(method) or _OWN_ROUTES.get(method)

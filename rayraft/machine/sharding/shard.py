@@ -22,6 +22,7 @@ from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.sharding.moves.state import MoveState
 from rayraft.machine.sharding.routes import (
     HASH_SLOT_COUNT,
+    MODIFY_COMMAND,
     Route,
     find_route,
     hash_tag,
@@ -30,7 +31,7 @@ from rayraft.machine.sharding.routes import (
     slot_for_key,
 )
 from rayraft.machine.streamed_queries import STREAMED_QUERY
-from rayraft.machine.wire.requests import ACTOR_RULES, STREAMED_QUERY_RULES
+from rayraft.machine.wire.requests import ACTOR_RULES, MODIFY_RULES, STREAMED_QUERY_RULES
 
 if TYPE_CHECKING:
     from rayraft.machine.formats.moves import SlotIndex
@@ -322,7 +323,8 @@ class Shard:
             if must_load and isinstance(error, ClassNotLoadable):
                 raise
             return []  # running the call raises this again for the caller
-        if (route := find_route(routes, call.method)) is None:
+        is_unknown = call.method == MODIFY_COMMAND and APPLY_CONTEXT.entry_predates(MODIFY_RULES)
+        if is_unknown or (route := find_route(routes, call.method)) is None:
             return []
         keys = route.all_keys(call.args, call.kwargs)
         if keys is None and self.last_move and not route.any_time:  # the client is unaware of the moves
