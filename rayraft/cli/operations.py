@@ -130,8 +130,9 @@ def upgrade(
     that is stuck on a command applies that command with the new class.
     """
     with ray_session(address, local=False):
-        cls = unwrap_user_class(find_class(machine))
-        result = find_object(name).upgrade(cls, ignore_unreachable=ignore_unreachable, dry_run=dry_run)
+        given = find_class(machine)
+        result = find_object(name).upgrade(given, ignore_unreachable=ignore_unreachable, dry_run=dry_run)
+    cls = unwrap_user_class(given)
     if dry_run:
         echo(f"{name} can be upgraded to {cls.__name__}. Nothing was changed\n{result}".removesuffix("\n"))
     else:

@@ -38,6 +38,7 @@ class UpgradeReport:
     migration: str = ""  # the source of a migration that would apply ``ignored_values``
     diff: str = ""  # a unified diff from the stored source to the new one
     new_fields: tuple[str, ...] = ()  # the fields that stored objects get, each as ``Class.field``
+    ignored_options: tuple[str, ...] = ()  # the options of ``@ray.remote`` that differ from those that the nodes keep
 
     def __str__(self) -> str:
         return printable_lines("\n".join(self._lines())) or "No differences were found"
@@ -52,11 +53,20 @@ class UpgradeReport:
             "Edited initial values that do not affect the stored ones": _assignments(self.ignored_values),
         }
         yield from (f"{title}: {', '.join(items)}" for title, items in lists.items() if items)
+        if self.ignored_options:
+            yield describe_ignored_options(self.ignored_options)
         if self.migration:
             yield "To overwrite the stored values, upgrade with this in the class, or merge it with a new migration:"
             yield f"\n{self.migration}"
         if self.diff:
             yield f"\n{self.diff}"
+
+
+def describe_ignored_options(names: Collection[str]) -> str:
+    return (
+        f"The nodes keep their stored actor options, which differ from @ray.remote in {', '.join(names)}. To apply "
+        "those of the class, shut the object down, and start it with the new class and ray_actor_options={}"
+    )
 
 
 def _assignments(values: dict[str, str]) -> tuple[str, ...]:

@@ -2,6 +2,7 @@
 
 import os
 import pickle
+import re
 import shutil
 from dataclasses import replace
 from pathlib import Path
@@ -14,10 +15,13 @@ from msgspec import structs
 
 import rayraft
 from rayraft.archive.start_decision import StartAction
-from rayraft.errors import BadConfiguration, NotEnoughMachines
+from rayraft.errors import BadConfiguration, NotEnoughMachines, UpgradeFailed
+from rayraft.machine.upgrade_report import UpgradeReport
 from rayraft.ray.actor_options import choose_actor_options, placement_for, without_secrets
+from rayraft.ray.admin import upgrades
 from rayraft.ray.admin.actors import _options_for
 from rayraft.ray.admin.group_status import GroupStatus
+from rayraft.ray.discovery.registry import make_record
 from rayraft.ray.machines.disk_survey import Answer, DiskSurvey, read_directories, store_actor_options
 from rayraft.ray.machines.placement import NODE_ID_LABEL, Machine, Place, Placement, capacity, machines_of, plan
 from rayraft.ray.machines.provisioning import MachineShortfall
@@ -53,6 +57,28 @@ def survey_of(up: list[Machine], **disks: list[Any]) -> DiskSurvey:
 def without_ray(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(planning, "check_storage_lasts", lambda *_, **__: None)
     monkeypatch.setattr(planning, "find_record", lambda *_: None)
+
+
+def test_upgrade_names_the_edited_options_and_the_step_that_applies_them(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    record = make_record(options_of({"num_cpus": 1, "num_gpus": 1, "memory": 5}).spec_template, "id", {}, [])
+    monkeypatch.setattr(upgrades, "find_record", lambda _: record)
+    plain = type("Scorer", (), {})
+    edited = ray.remote(memory=5, runtime_env={"env_vars": {"REGION": "secret"}})(plain)
+    step = r"differ from @ray.remote in num_gpus, runtime_env\. .*ray_actor_options=\{\}"
+
+    def refuse(_: type) -> int:
+        raise UpgradeFailed("KeyError: 'REGION'")
+
+    for unedited in (plain, ray.remote(num_gpus=1, memory=5)(plain)):
+        assert upgrades.upgrade_naming_options("g", unedited, lambda _: UpgradeReport()) == UpgradeReport()
+    assert re.search(step, str(upgrades.upgrade_naming_options("g", edited, lambda _: UpgradeReport())))
+    with pytest.raises(UpgradeFailed, match=f"{step}.*KeyError"):
+        upgrades.upgrade_naming_options("g", edited, refuse)
+    assert upgrades.upgrade_naming_options("g", edited, lambda _: 1) == 1
+    assert re.search(step, caplog.text)
+    assert "secret" not in caplog.text
 
 
 def test_argument_replaces_the_options_of_the_class_and_alone_reserves_cpus() -> None:

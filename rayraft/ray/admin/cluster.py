@@ -34,7 +34,6 @@ from rayraft.errors import (
 )
 from rayraft.machine.pickling.arguments import SealedArguments
 from rayraft.machine.upgrade_report import UpgradeReport
-from rayraft.machine.user_class import unwrap_user_class
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.admin import archive, membership, poison_commands, scale_and_restart, upgrades
 from rayraft.ray.admin.actors import gather, result_of, terminate_actor
@@ -362,7 +361,12 @@ class Cluster(GroupActors):
         ``ignore_unreachable`` is False. After a CommandTimeout, the upgrade may still take effect.
         """
         self.refresh()
-        cls, is_stuck = unwrap_user_class(machine), poison_commands.is_stuck(self.quick_reports())
+        return upgrades.upgrade_naming_options(
+            self.name, machine, lambda cls: self._upgrade(cls, ignore_unreachable, dry_run)
+        )
+
+    def _upgrade(self, cls: type, ignore_unreachable: bool, dry_run: bool) -> int | UpgradeReport:
+        is_stuck = poison_commands.is_stuck(self.quick_reports())
         if is_shard(self.name) or self._shard_count > 1:
             number = shard_number_of(self.name) if is_shard(self.name) else 0
             result = self._whole_object()._all_shards()._upgrade(cls, ignore_unreachable, dry_run, number)
