@@ -2,12 +2,11 @@
 
 import io
 import pickle
-import threading
 from collections.abc import Iterator
 from contextlib import suppress
 
 from rayraft.errors import StateDiverged
-from rayraft.machine.ambient.output import silent_commands
+from rayraft.machine.ambient.output import silenced
 from rayraft.machine.checks.determinism import (
     QUERY_REPEATS,
     Observation,
@@ -31,13 +30,12 @@ _UNSAVED = StateNotPreserved, TypeError, pickle.PicklingError  # a node would tr
 def check_round_trips(blueprint: Blueprint, history: list[Step]) -> None:
     """Raise StateDiverged if a call behaves differently on an object that was restored from a snapshot."""
 
-    thread = threading.current_thread()
     unstable: set[str] = set()  # complete after the first search, so the second hashes both runs alike
 
     def find_loss(repeats: int) -> str | None:
         runs = []
         for round_trips in (False, True):
-            with blueprint.with_first_globals(), silent_commands(lambda: threading.current_thread() is thread):
+            with blueprint.with_first_globals(), silenced():
                 second = blueprint.build()
                 second.machine.unstable_classes = unstable
                 runs.append([*_observe(second, history, repeats, round_trips=round_trips)])

@@ -7,6 +7,7 @@ import logging
 import os
 import pickle
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -14,7 +15,8 @@ from typing import Any
 import pytest
 
 import rayraft
-from rayraft.errors import ClassNotLoadable, UpgradeFailed
+from rayraft.errors import BadConfiguration, ClassNotLoadable, UpgradeFailed
+from rayraft.machine.ambient.output import silenced
 from rayraft.machine.ambient.settings import SET_UP_MARK, ProcessSettings, undoing_settings
 from rayraft.machine.objects import ObjectMachine
 from rayraft.testing import Sandbox
@@ -74,6 +76,35 @@ class OtherArguments(Till):
 class Broken(Till):
     def __init__(self, path: str) -> None:
         raise OSError("no such volume")
+
+
+class Announcing(Till):
+    def __init__(self, path: str) -> None:
+        super().__init__(path)
+        log.info("ready")
+        print("ready")
+
+
+class Reopened(Announcing):
+    def __init__(self, path: str) -> None:
+        super().__init__(path)
+        self.path, self.opened = path.upper(), 2
+
+
+class KeepsHandler(Quiet):
+    def __init__(self, path: str) -> None:
+        self.handler = logging.FileHandler(path)
+        log.addHandler(self.handler)
+
+
+class KeepsLogger(Till):
+    def __init__(self, path: str) -> None:
+        super().__init__(path)
+        self.log = log
+
+    @rayraft.command
+    def count_handlers(self) -> int:
+        return len(self.log.handlers)
 
 
 @pytest.fixture
@@ -162,3 +193,40 @@ def test_settings_survive_a_refused_upgrade_and_a_change_of_arguments(path: Path
         till.cluster.upgrade(OtherArguments)
         assert till.third() == "0.3333"
     assert path.read_text() == "divided\n" * 2
+
+
+def test_only_a_constructor_that_sets_up_the_process_is_heard(path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    with Sandbox() as sandbox:
+        till = sandbox.start(Announcing, args=(str(path),), name="till")
+        till.cluster.upgrade(Reopened, dry_run=True)
+        assert path.read_text() == capsys.readouterr().out == "ready\n"
+        till.cluster.upgrade(Reopened)
+        assert (path.read_text(), capsys.readouterr().out) == ("ready\n" * 2, "ready\n")
+
+
+def test_threads_may_end_their_silence_in_any_order(capsys: pytest.CaptureFixture[str]) -> None:
+    factory, steps = logging.getLogRecordFactory(), threading.Barrier(2)
+
+    def check() -> None:
+        with silenced():
+            steps.wait()
+            steps.wait()
+            print("dropped")
+
+    with silenced():
+        (thread := threading.Thread(target=check)).start()
+        steps.wait()
+    print("shown")
+    steps.wait()
+    thread.join()
+    assert (capsys.readouterr().out, logging.getLogRecordFactory()) == ("shown\n", factory)
+
+
+def test_refusal_of_a_kept_handler_has_a_remedy_that_works(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log, "handlers", [])
+    with Sandbox() as sandbox:
+        with pytest.raises(BadConfiguration, match=r"self.handler is a logging.FileHandler.*may keep that logger"):
+            sandbox.start(KeepsHandler, args=(str(path),))
+        till = sandbox.start(KeepsLogger, args=(str(path),), name="till")
+        sandbox.restart("till")
+        assert till.count_handlers() == 1

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from importlib.machinery import ModuleSpec, SourceFileLoader
 from typing import Any, NamedTuple
 
+from rayraft.machine.ambient.output import silenced
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.code.modules import is_installed_file
 from rayraft.machine.wire.requests import SET_UP_RULES
@@ -119,6 +120,13 @@ def undoing_settings() -> Iterator[SettingChanges]:
     finally:
         if not is_older_entry:
             changes.undo()
+
+
+@contextmanager
+def only_checking() -> Iterator[SettingChanges]:
+    """Like `undoing_settings`, for code whose prints and log records would describe something that never happened."""
+    with silenced(), undoing_settings() as changes:
+        yield changes
 
 
 def _loggers() -> list[logging.Logger]:

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from rayraft.machine.ambient.settings import undoing_settings
+from rayraft.machine.ambient.settings import only_checking
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.api.services import Services
 from rayraft.machine.code.canonical import dry_run
@@ -57,7 +57,7 @@ def _without_side_effects(old: LoadedClass, new: LoadedClass) -> Iterator[RowSto
     with (
         restoring_variables(old),
         restoring_variables(new),
-        undoing_settings(),
+        only_checking(),
         UserCall(),
         dry_run(),
         scratch.in_dry_run(),

@@ -1,5 +1,6 @@
 """Locate the unpicklable value in a state or class, and name it as it appears in the user's code."""
 
+import logging
 import traceback
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
@@ -19,6 +20,10 @@ _GENERAL_ADVICE = (
     "Define __getstate__ to save its contents as plain data, and __setstate__ to rebuild it from them. For an "
     "in-memory SQLite database, save db.serialize(), and pass that to deserialize() of a new connection. Whatever "
     "__getstate__ does not save is lost in a restart"
+)
+_HANDLER_ADVICE = (
+    "A handler belongs to a process, so keep it in a local variable of __init__, and add it to a logger there. Every "
+    "node then gets its own. The object may keep that logger, and find the handler in logger.handlers"
 )
 _SCALAR_TYPE_IDS = frozenset(map(id, (bool, bytes, float, int, str, type(None))))
 _MAX_DEPTH = 20
@@ -131,10 +136,14 @@ def _locate_unpicklable(attribute: str, value: Any, obj: Any) -> tuple[str, str]
     for _ in range(_MAX_DEPTH):
         holders.append(value)
         parts, write = _child_values(value)
-        if replacement_for(type(value)) or (part := _first_unpicklable(parts, holders)) is None:
+        if _advice_for(value) or (part := _first_unpicklable(parts, holders)) is None:
             break
         path, value = path + write(part[0]), part[1]
-    return f"{path} is a {_type_name(value)}", replacement_for(type(value))
+    return f"{path} is a {_type_name(value)}", _advice_for(value)
+
+
+def _advice_for(value: Any) -> str:
+    return _HANDLER_ADVICE if isinstance(value, logging.Handler) else replacement_for(type(value))
 
 
 def _child_values(value: Any) -> tuple[_NamedChildValues, Callable[[Any], str]]:

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from rayraft.machine.ambient.settings import undoing_settings
+from rayraft.machine.ambient.settings import only_checking
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.code.layout import attributes_of
 from rayraft.machine.code.migration import migrate
@@ -38,7 +38,7 @@ class InitialValues:
             return loaded.cls(*args, **kwargs)
 
         changed_in_class = class_values(instance)
-        with undoing_settings(), scratch_work(instance):
+        with only_checking(), scratch_work(instance):
             replayed = _build(replay)
             is_exact = replayed is not None and instance.version <= 1
             self.global_digests = global_digests(instance)
