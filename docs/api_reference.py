@@ -66,7 +66,7 @@ FEATURES = {  # section: (guide, names)
     "Backups and recovery": ("../operations/backups.md", "restore forget BackupHeader Archive ArchiveStatus"),
     "Group status": (
         "../operations/monitoring.md",
-        "NodeState ReplicaStatus Configuration Found Origin Place Supervision Divergence UpgradeReport",
+        "MethodStats NodeState ReplicaStatus Configuration Found Origin Place Supervision Divergence UpgradeReport",
     ),
     "Testing": ("../guides/testing.md", "Sandbox check_determinism"),
     "Benchmark results": ("../getting-started/benchmarks.md", "Report Comparison"),
@@ -80,6 +80,11 @@ RETURNED = {
     "FollowerSteps": ("machine.wire.spans", "Trace.follower", None),
     "Found": ("ray.admin.cluster", "Cluster.found", "origin places lost restored_until"),
     "Holder": ("coordination.locks", "Lock.holders", None),
+    "MethodStats": (
+        "machine.statistics.record",
+        "Cluster.method_stats",
+        "calls errors total_seconds longest_seconds argument_bytes result_bytes is_query_candidate",
+    ),
     "NodeReport": (
         "ray.spec",
         "Cluster.status",

@@ -7,6 +7,7 @@ from typing import Annotated
 
 from rich.console import Group as Lines
 from rich.live import Live
+from rich.table import Table
 from rich.text import Text
 
 from rayraft.cli.common import HELP_PANEL_MONITORING, GroupNameArgument, RayAddressOption, command, option
@@ -19,13 +20,16 @@ from rayraft.ray.admin.group_status import GroupStatus, add_node_row, column_hea
 from rayraft.ray.admin.machine_lookup import locate_group, machines_labelled
 from rayraft.ray.admin.machine_status import NOT_ASKED, MachineStatus
 from rayraft.ray.discovery.names import list_groups
+from rayraft.ray.reports import sum_method_stats
 from rayraft.ray.session import ray_session
 from rayraft.ray.sharding.cluster import groups_of
-from rayraft.util.console import format_duration, format_rate, make_console, make_table
+from rayraft.util.console import format_duration, format_rate, format_size, make_console, make_table, plain
 
 NODE_COLUMNS = ("node", "state", "role", "lag", "commands", "reads", "memory", "disk", "machine")
 MIN_COLUMN_WIDTHS = (4, 7, 8, 3, 7, 7, 8, 8, 7)  # of `NODE_COLUMNS`; they must fit in 80 columns
 SHARD_COLUMNS = ("shard", "nodes up", "leader", "writes", "reads", "p50", "p99", "memory", "disk")
+METHOD_COLUMNS = ("method", "calls", "errors", "total time", "longest", "arguments", "results")
+MAX_METHOD_ROWS = 10
 EMPTY_STATUS = GroupStatus({})  # placeholder for a group that has not reported yet
 
 
@@ -50,6 +54,8 @@ def top(
       writes    write requests applied per second by the shard's leader
       reads     read requests served per second by all of the shard's nodes
       p50, p99  write latency at the leader
+
+    The last table lists the ten methods that have taken the most time since the nodes started.
     """
     console = make_console()
     with ray_session(address, local=False):
@@ -71,7 +77,7 @@ def top(
                 else:
                     [(part, group)] = now.items()
                     shown = render_group(part, before.get(part, EMPTY_STATUS), group)
-                live.update(Lines(shown, *_machine_lines(name, groups)), refresh=True)
+                live.update(Lines(shown, *_machine_lines(name, groups), *render_methods(now)), refresh=True)
                 if not console.is_terminal:
                     return
                 before = now
@@ -122,6 +128,19 @@ def render_shards(name: str, before: Mapping[str, GroupStatus], now: Mapping[str
         headline += f"; unavailable (no leader): {', '.join(leaderless)}"
     notes = [line for part, group in now.items() for line in _storage_lines(group, f"{part}: ")]
     return Lines(_timestamped_line(headline), output, *notes, *problems)
+
+
+def render_methods(now: Mapping[str, GroupStatus]) -> list[Table | Text]:
+    """Render the statistics per method, summed over the shards."""
+    totals = sum_method_stats(group.reports for group in now.values())
+    table = make_table("", *METHOD_COLUMNS)
+    for method, stats in [*totals.items()][:MAX_METHOD_ROWS]:
+        times = map(format_duration, (stats.total_seconds, stats.longest_seconds))
+        sizes = map(format_size, (stats.argument_bytes, stats.result_bytes))
+        table.add_row(plain(method), f"{stats.calls:,}", f"{stats.errors:,}", *times, *sizes)
+    candidates = [method for method, stats in totals.items() if stats.is_query_candidate]
+    hints = [plain(f"{method} changed nothing in its sampled calls: consider @rayraft.query") for method in candidates]
+    return [table, *hints] if totals else []
 
 
 def _storage_lines(group: GroupStatus, prefix: str = "") -> list[Text]:

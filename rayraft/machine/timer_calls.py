@@ -25,7 +25,7 @@ FIRE_TIMER_COMMAND = "__rayraft_later__"
 class TimerCalls:
     """Encodes and applies `FIRE_TIMER_COMMAND`. A scheduled call has no caller, so ``on_error`` gets its error."""
 
-    def __init__(self, instance: Instance, mover: Mover, on_error: Callable[[BaseException], None]) -> None:
+    def __init__(self, instance: Instance, mover: Mover, on_error: Callable[[str, BaseException], None]) -> None:
         self._instance, self._mover, self._on_error = instance, mover, on_error
 
     def encode(self, number: int) -> bytes:
@@ -58,7 +58,7 @@ class TimerCalls:
         except ClassNotLoadable, RowFault, RollbackFailed:
             raise
         except BaseException as error:
-            self._on_error(error)
+            self._on_error(later.method, error)
             text = "the call of %s.%s scheduled by rayraft.after raised %s: %s"
             log.warning(text, instance.cls.__name__, later.method, type(error).__name__, error)
 

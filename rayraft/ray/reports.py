@@ -1,10 +1,14 @@
 """Summarize the reports of a group's nodes. This module needs no Ray, so it also serves clients of a gateway."""
 
+from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
+import msgspec
+
 from rayraft.errors import RayraftError, WrongDirectory
 from rayraft.machine.sharding.reshard_request import ReshardRequest, decode_request
+from rayraft.machine.statistics.record import MethodStats
 from rayraft.raft.types import NodeId
 from rayraft.ray.machines.placement import Place
 from rayraft.ray.spec import NodeReport
@@ -46,6 +50,17 @@ def running_replicas(reports: Reports) -> dict[NodeId, ReplicaStatus]:
 def status_with_newest_log(reports: Reports) -> ReplicaStatus | None:
     """Return the status of the node with the most recent log, which has the latest membership."""
     return max(running_replicas(reports).values(), key=lambda status: (status.term, status.last_index), default=None)
+
+
+def sum_method_stats(groups: Iterable[Reports]) -> dict[str, MethodStats]:
+    """Add up the statistics of all running nodes. The method with the most total time comes first."""
+    totals: defaultdict[str, MethodStats] = defaultdict(MethodStats)
+    for reports in groups:
+        for replica in running_replicas(reports).values():
+            for method, fields in replica.method_stats.items():
+                totals[method].add(msgspec.convert(fields, MethodStats))
+    called = [method for method, stats in totals.items() if stats.calls]
+    return {method: totals[method] for method in sorted(called, key=lambda each: -totals[each].total_seconds)}
 
 
 def reshard_request(reports: Iterable[NodeReport | Exception]) -> ReshardRequest | None:

@@ -1,7 +1,8 @@
 """The status that one node reports."""
 
 import zlib
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import Any
 
 from rayraft.archive.upload.source import ArchiveStatus
 from rayraft.machine.wire.spans import LeaderSteps
@@ -99,3 +100,4 @@ class ReplicaStatus:
     reshard: bytes = b""  # on a first shard, its encoded `ReshardRequest`
     keys: int | None = None  # the number of rows in the attributes that are partitioned by key, if it has any
     writing_queries: tuple[str, ...] = ()  # those that run as commands, because they change the object
+    method_stats: dict[str, dict[str, Any]] = field(default_factory=dict, compare=False)  # `StatsRecorder.report`

@@ -19,8 +19,8 @@ def _quantile_query(name: str, quantile: float, by: str) -> str:
     return f"histogram_quantile({quantile}, sum by ({by}, le) ({rate}))"
 
 
-def _rate_query(name: str, aggregation: str) -> str:
-    return f'{aggregation} by (group) (rate(ray_rayraft_{name}_total{{group=~"$group"}}[$__rate_interval]))'
+def _rate_query(name: str, aggregation: str, by: str = "group") -> str:
+    return f'{aggregation} by ({by}) (rate(ray_rayraft_{name}_total{{group=~"$group"}}[$__rate_interval]))'
 
 
 def _metric_selector(name: str) -> str:
@@ -47,6 +47,7 @@ PANELS: Final = (
     Panel("Pending requests", "none", "{{group}}", f"sum by (group) ({_metric_selector('open_requests')})"),
     Panel("Commit latency (p50)", "s", "{{group}}", _quantile_query("commit", 0.5, "group")),
     Panel("Commit latency (p99)", "s", "{{group}}", _quantile_query("commit", 0.99, "group")),
+    Panel("Time per method", "percentunit", "{{method}}", _rate_query("method_seconds", "sum", "method")),
     Panel("Log sync latency (p99)", "s", "{{group}}: node {{node}}", _quantile_query("sync", 0.99, "group, node")),
     Panel("Replication lag (log entries)", "none", "{{group}}: node {{peer}}", _metric_selector("lag_entries")),
     Panel("Memory", "bytes", "{{group}}: node {{node}}", _metric_selector("memory_bytes")),

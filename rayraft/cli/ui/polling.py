@@ -8,6 +8,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import asdict
 from functools import cache, partial
 from typing import Any, Final
 
@@ -34,6 +35,7 @@ from rayraft.ray.admin.group_status import GroupStatus, NodeTraffic
 from rayraft.ray.admin.machine_lookup import locate_group, machines_labelled
 from rayraft.ray.admin.machine_status import NOT_ASKED, GroupOnMachines, SupervisorAnswer
 from rayraft.ray.discovery.names import display_name, find_nodes, list_groups, object_name_of, resolve_group
+from rayraft.ray.reports import sum_method_stats
 from rayraft.ray.spec import NodeReport
 from rayraft.sharding.handle import ShardedHandle
 from rayraft.workflows.flow import Flow
@@ -127,7 +129,15 @@ class ClusterPoller:
         groups = with_sharded_objects([group.state() for group in self._groups.copy().values()])
         entries = [entry | self._machine_fields.get(entry["name"], {}) for entry in groups]
         entries = [entry | self._actor_fields.get(entry["name"], {}) for entry in entries]
+        entries = [entry | {"methods": self._method_rows(entry["name"])} for entry in entries]
         return {"time": time.time(), "error": self._error, "groups": entries}
+
+    def _method_rows(self, entry: str) -> list[dict[str, Any]]:
+        """Return the statistics per method of a group, or of all shards of an object."""
+        groups = self._groups.copy()
+        parts = [group for name, group in groups.items() if entry in (object_name_of(name), display_name(groups, name))]
+        totals = sum_method_stats(part.status().reports for part in parts)
+        return [asdict(each) | {"method": name, "candidate": each.is_query_candidate} for name, each in totals.items()]
 
     def apply_action(self, action: JobAction | CancelAction | RetryAction) -> str:
         """Call `perform` on the action's group. The thread must exit afterward."""

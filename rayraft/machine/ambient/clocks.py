@@ -32,11 +32,21 @@ class _FirstQueryReading(threading.local):
 
 
 _first_query_reading = _FirstQueryReading()
+_originals: dict[str, Function] = {}  # of the functions in `time`, once they are redirected
+
+
+def real_perf_counter() -> Callable[[], float]:
+    """Return `time.perf_counter` without its redirection, which takes far longer than the reading itself."""
+    return _originals.get("perf_counter", time.perf_counter)
 
 
 def redirect_clocks(undo: ExitStack) -> None:
     def redirect(name: str, replacement: Function) -> None:
-        redirect_builtin(time, name, partial(_in_users_methods, replacement), undo)
+        def wrap(original: Function) -> Function:
+            _originals[name] = original
+            return _in_users_methods(replacement, original)
+
+        redirect_builtin(time, name, wrap, undo)
 
     def redirect_method(cls: type, name: str, replacement: Function) -> None:
         redirect_class_method(cls, name, lambda owner, real: _in_users_methods(partial(replacement, owner), real), undo)

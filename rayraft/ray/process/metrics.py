@@ -9,6 +9,7 @@ import os
 import resource
 import sys
 import threading
+from copy import deepcopy
 from itertools import accumulate
 from typing import Final
 
@@ -20,6 +21,7 @@ from rayraft.ray.spec import NodeSpec
 from rayraft.replica import Replica
 from rayraft.replica.histograms import BUCKET_BOUNDS_SECONDS, LatencyHistogram
 from rayraft.storage.space import free_space
+from rayraft.util.text import printable
 
 log = logging.getLogger(__name__)
 EXPORT_INTERVAL_SECONDS = 5.0  # Ray exports every 10 s and drops a gauge that was not set for 20 s
@@ -63,6 +65,15 @@ COUNTERS: Final = {
     "rayraft_handed_over": "leadership transfers caused by a slow disk or machine",
     "rayraft_archive_requests": "requests sent to the archive's store",
 }
+METHOD_COUNTERS: Final = {  # with the label ``method``; the field of `MethodStats`, and the description
+    "rayraft_method_calls": ("calls", "calls of the method; a command counts only on its leader"),
+    "rayraft_method_errors": ("errors", "calls of the method that raised an exception"),
+    "rayraft_method_seconds": ("total_seconds", "time that the method's calls took on the node"),
+    "rayraft_method_argument_bytes": ("argument_bytes", "size of the method's encoded calls"),
+    "rayraft_method_result_bytes": ("result_bytes", "size of the method's encoded results"),
+}
+METHOD_LONGEST_METRIC: Final = "rayraft_method_longest_seconds"
+METHOD_LONGEST_DESCRIPTION: Final = "time of the method's slowest call since the node started"
 DURATION_HISTOGRAMS: Final = {
     "rayraft_commit_seconds": "time on the leader from receiving a request to applying it",
     "rayraft_sync_seconds": "time to sync the log to disk",
@@ -96,7 +107,10 @@ class Metrics:
                 f"{name}_bucket", f"{text}: observations of at most le seconds", (*TAGS, "le")
             )
             self._counters[f"{name}_sum"] = Counter(f"{name}_sum", f"{text}: total seconds", TAGS)
-        self._last_counts: dict[tuple[str, str], float] = {}  # each counter's value at the last report
+        for name, (_, text) in METHOD_COUNTERS.items():
+            self._counters[name] = Counter(name, text, (*TAGS, "method"))
+        self._longest_gauge = Gauge(METHOD_LONGEST_METRIC, METHOD_LONGEST_DESCRIPTION, (*TAGS, "method"))
+        self._last_counts: dict[tuple[str, ...], float] = {}  # each counter's value at the last report
 
     def start(self) -> None:
         threading.Thread(target=self._run, name="rayraft-metrics", daemon=True).start()
@@ -126,6 +140,11 @@ class Metrics:
         timing = self._loop.timing
         for name, durations in zip(DURATION_HISTOGRAMS, (timing.commit, timing.sync, timing.apply), strict=True):
             self._export_histogram(name, durations)
+        for method, stats in self._loop.run(lambda replica: deepcopy(replica.machine.stats.totals)).items():
+            label = printable(method)
+            self._longest_gauge.set(stats.longest_seconds, {**self._tags, "method": label})
+            for name, (field, _) in METHOD_COUNTERS.items():
+                self._export_counter(name, getattr(stats, field), method=label)
         self._flush()
 
     def _read(self, replica: Replica) -> tuple[dict[str, float], dict[str, int], dict[NodeId, int]]:
@@ -163,14 +182,15 @@ class Metrics:
     def _export_histogram(self, name: str, durations: LatencyHistogram) -> None:
         """Export a histogram. Prometheus expects cumulative buckets."""
         for bound, count in zip((*BUCKET_BOUNDS_SECONDS, "+Inf"), accumulate(durations.counts), strict=True):
-            self._export_counter(f"{name}_bucket", count, str(bound))
+            self._export_counter(f"{name}_bucket", count, le=str(bound))
         self._export_counter(f"{name}_sum", durations.sum)
 
-    def _export_counter(self, name: str, value: float, le: str = "") -> None:
-        new = value - self._last_counts.get((name, le), 0)
+    def _export_counter(self, name: str, value: float, **labels: str) -> None:
+        series = (name, *labels.values())
+        new = value - self._last_counts.get(series, 0)
         if new > 0:
-            self._counters[name].inc(new, {**self._tags, "le": le} if le else self._tags)
-            self._last_counts[name, le] = value
+            self._counters[name].inc(new, self._tags | labels)
+            self._last_counts[series] = value
 
 
 class DiskOutageMetrics:

@@ -100,6 +100,7 @@ class ObjectCluster(Cluster):
         return self._all_shards() if is_sharded else self._first
 
     status = _inspection("status")
+    method_stats = _inspection("method_stats")
     leader = _inspection("leader")
     archive_status = _inspection("archive_status")
     configuration = _inspection("configuration")

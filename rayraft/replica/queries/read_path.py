@@ -147,7 +147,8 @@ class ReadHandler:
             return reply(Status.FAILED, b"this node stores no data. Query another node")
         # A follower with a stale state may not have received the keys yet.
         is_old = consistency_of(queries) == Consistency.STALE and not raft.is_leader
-        return PreparedQuery(query_packet(view_if_large(queries)), Status.TOO_STALE if is_old else Status.WRONG_SHARD)
+        status = Status.TOO_STALE if is_old else Status.WRONG_SHARD
+        return PreparedQuery(query_packet(view_if_large(queries)), status, is_counted=not is_monitoring_read(queries))
 
     def _reply(self, pending: PendingRead, data: bytes) -> None:
         if pending in self._pending:  # otherwise it was rejected while the core was confirming it

@@ -20,6 +20,9 @@ from rayraft.ray.process.metrics import (
     FOLLOWER_LAG_METRIC,
     GAUGES,
     MACHINE_GAUGES,
+    METHOD_COUNTERS,
+    METHOD_LONGEST_DESCRIPTION,
+    METHOD_LONGEST_METRIC,
 )
 
 pytestmark = pytest.mark.long
@@ -33,7 +36,7 @@ REPORTED = {
     *MACHINE_GAUGES,
     SHUT_DOWN_METRIC,
     FOLLOWER_LAG_METRIC,
-    *(f"{name}_total" for name in COUNTERS),
+    *(f"{name}_total" for name in (*COUNTERS, *METHOD_COUNTERS)),
     *(f"{name}_{part}_total" for name in DURATION_HISTOGRAMS for part in ("bucket", "sum")),
 }
 
@@ -88,6 +91,7 @@ def test_each_dashboard_panel_computes_the_expected_value_for_a_known_load(tmp_p
         "term": ["1x27 3x32", "1x27 3x32", "1x60"],
         "commands_total": ["0+600x60"] * 3,
         "reads_total": ["0+240x60", "0+60x60", "0x60"],
+        "method_seconds_total": ["0+24x60", "0+6x60", "0x60"],
         "open_requests": ["2x60", "0x60", "0x60"],
         "memory_bytes": ["5x60"] * 3,
         "disk_room_bytes": ["7x60"] * 3,
@@ -118,6 +122,7 @@ def test_each_dashboard_panel_computes_the_expected_value_for_a_known_load(tmp_p
         "Pending requests": [2],
         "Commit latency (p50)": [0.001],
         "Commit latency (p99)": [0.00198],
+        "Time per method": [0.5],
         "Log sync latency (p99)": [0.00198] * 3,
         "Replication lag (log entries)": [8],
         "Memory": [5] * 3,
@@ -169,6 +174,8 @@ def test_the_manual_names_all_metrics_and_alerts() -> None:
     texts = {f"ray_{name}": text for name, text in (GAUGES | ARCHIVE_GAUGES | MACHINE_GAUGES).items()}
     texts |= {f"ray_{name}_total": text for name, text in COUNTERS.items()}
     texts |= {f"ray_{name}_bucket_total": text for name, text in DURATION_HISTOGRAMS.items()}
+    texts |= {f"ray_{name}_total": text for name, (_, text) in METHOD_COUNTERS.items()}
+    texts[f"ray_{METHOD_LONGEST_METRIC}"] = METHOD_LONGEST_DESCRIPTION
     texts[f"ray_{SHUT_DOWN_METRIC}"] = SHUT_DOWN_DESCRIPTION
     assert texts.items() <= rows.items()
     assert {*re.findall(r"alert: (\w+)", alerts()), f"ray_{FOLLOWER_LAG_METRIC}"} == {*rows} - {*texts}

@@ -33,6 +33,8 @@ def test_node_exports_its_gauges_counters_and_histograms(heard: Heard, tmp_path:
     assert heard.key_set("rayraft_applied") == heard.key_set("rayraft_committed") == leader.raft.log.applied
     assert heard.key_set("rayraft_commands") == leader.counters.requests >= 10
     assert heard.key_set(FOLLOWER_LAG_METRIC, peer=str(group.followers()[0].raft.id)) == 0
+    assert heard.key_set("rayraft_method_calls", method="put") == 10
+    assert heard.key_set("rayraft_method_longest_seconds", method="put") > 0
     assert heard.key_set("rayraft_memory_bytes") > 1 << 20
     counts = [
         heard.key_set("rayraft_commit_seconds_bucket", le=str(bound)) for bound in (*BUCKET_BOUNDS_SECONDS, "+Inf")
