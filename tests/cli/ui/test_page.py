@@ -3,6 +3,7 @@
 import re
 import threading
 from collections.abc import Callable, Iterator
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +11,7 @@ import pytest
 
 from rayraft.cli.ui.server import CancelAction, Server
 from rayraft.cli.ui.shards import with_sharded_objects
+from rayraft.machine.statistics.record import MethodStats
 from tests.cli.ui.browser import shown
 
 pytestmark = pytest.mark.long
@@ -43,6 +45,13 @@ def body(tmp_path: Path) -> Iterator[Callable[..., str]]:
         return page.partition("<script>")[0]
 
     return show
+
+
+def test_methods_are_listed_as_text(body: Callable[..., str]) -> None:
+    stats = MethodStats(calls=1200, total_seconds=3.0, longest_seconds=0.25)
+    page = body(group(methods=[asdict(stats) | {"method": "<i>", "candidate": True}]))
+    for text in (">&lt;i&gt; (candidate for @rayraft.query)<", ">1,200<", ">250 ms<"):
+        assert text in page
 
 
 def test_failed_job_is_html_escaped_and_has_retry_and_drop_buttons(body: Callable[..., str]) -> None:
