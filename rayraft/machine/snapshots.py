@@ -15,7 +15,7 @@ from rayraft.machine.ambient.settings import SET_UP_MARK
 from rayraft.machine.api.services import WithServices
 from rayraft.machine.api.timers import WithTimers
 from rayraft.machine.checks.constructor_threads import check_threads
-from rayraft.machine.code.class_state import WithClassState
+from rayraft.machine.code.class_state import WithClassState, with_variables
 from rayraft.machine.code.classes import (
     LoadedClass,
     Upgraded,
@@ -85,7 +85,8 @@ class Snapshots:
             stream.write(SET_UP_MARK)
         try:
             state, class_attributes = object_state(instance.obj), instance.changed_variables()
-            saved = WithClassState(class_attributes, state) if class_attributes else state
+            variables = instance.class_state.saved_by_key() | instance.global_state.saved_by_key()
+            saved = with_variables(state, class_attributes, variables)
             losses = dump(instance.services.wrap_for_snapshot(saved), stream, [instance.obj])
         except OSError, RayraftError, MemoryError:  # caused by the disk or memory, not by the state
             raise

@@ -25,7 +25,7 @@ def import_values(instance: Instance) -> dict[str, str]:
         if _is_input(inspect.getattr_static(instance.cls, name, UNBOUND)):
             digests[f"{owner}.{name}"] = digest
     for (scope, name), first in instance.global_state.first_values.items():
-        if first.digest is not None and _is_input(first.value):
+        if first.digest is not None and not first.variable.is_hidden and _is_input(first.value):
             digests[f"{scope.removeprefix('global ')}.{name}".lstrip(".")] = first.digest
     return {
         f"{NAME_PREFIX}{name} in class version {instance.version}": digest[:_HASH_BYTES].hex()

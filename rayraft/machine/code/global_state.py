@@ -15,6 +15,7 @@ from rayraft.machine.code.variables import CODE_TYPES, UNBOUND, Variable, Variab
 from rayraft.machine.hashing.content import content_digest
 from rayraft.machine.pickling.by_value import pickle_with_visitor
 from rayraft.machine.pickling.fidelity.constants import constants_of, is_sentinel
+from rayraft.machine.pickling.fidelity.weak import reduce_weak
 from rayraft.machine.pickling.locks import is_lock_class
 
 _MAX_COPY_BYTES = 1 << 20  # a copy of the first value is kept in memory up to this pickled size
@@ -44,15 +45,14 @@ class GlobalState:
         self._constants = set(map(id, constants_of(cls).values()))  # now, so that no later value counts as one
         first_values = {} if overlay is None else _first_values_in_process
         for key, variable in variables_of(cls, overlay).items():
-            identity = id(variable.holder), variable.name
-            if identity not in first_values:
-                first_values[identity] = self._record(variable)
-            self.first_values[key] = first_values[identity]
+            if variable.identity not in first_values:
+                first_values[variable.identity] = self._record(variable)
+            self.first_values[key] = first_values[variable.identity]
 
     def _record(self, variable: Variable) -> FirstValue:
         value = self._read(variable)
         digest, duplicate = None, UNBOUND
-        size = self._pickled_size(value)
+        size = self._pickled_size(value, allows_owner=variable.is_hidden)
         if size is not None:
             with suppress(Exception):  # hashing and copying run the value's own methods
                 digest = content_digest(value)
@@ -62,21 +62,28 @@ class GlobalState:
 
     def _read(self, variable: Variable) -> Any:
         value = variable.read()
-        if not variable.is_attributes:
+        if not (variable.is_attributes or variable.is_cache):
             return value
-        return {name: part for name, part in value.items() if self._pickled_size(part) is not None}
+        sizes = {name: self._pickled_size(part, allows_owner=variable.is_hidden) for name, part in value.items()}
+        is_code = {name for name, part in value.items() if variable.is_hidden and isinstance(part, CODE_TYPES)}
+        return {name: part for name, part in value.items() if sizes[name] is not None and name not in is_code}
 
-    def _pickled_size(self, value: Any, *, allows_locks: bool = True) -> int | None:
-        """Return None for a value that a snapshot must not include. Code counts as nothing."""
+    def _pickled_size(self, value: Any, *, allows_locks: bool = True, allows_owner: bool = False) -> int | None:
+        """Return None for a value that a snapshot must not include. Code counts as nothing.
+
+        A descriptor or a cached method may keep values for the object. Elsewhere it belongs to a registry of instances.
+        """
         # A library's client, unlike a container, belongs to the process if it has a lock.
         may_hold_locks = allows_locks and type(value).__module__ in ("builtins", "collections")
 
         def visit(obj: Any) -> tuple[Any, ...] | None:
             kind = type(obj)
+            if kind is self._cls and allows_owner:
+                return tuple, ()
             if kind is self._cls or str(kind.__module__).partition(".")[0] in PACKAGES_OF_HANDLES:
                 raise TypeError
             is_code = issubclass(kind, CODE_TYPES) and obj is not tuple
-            return (tuple, ()) if is_code or (may_hold_locks and is_lock_class(kind)) else None
+            return (tuple, ()) if is_code or (may_hold_locks and is_lock_class(kind)) else reduce_weak(obj)
 
         try:
             return len(pickle_with_visitor(value, visit))
@@ -86,7 +93,7 @@ class GlobalState:
     def _is_changed(self, first: FirstValue, value: Any) -> bool:
         if value is UNBOUND or (value is first.value and self._is_tracked_elsewhere(value)):
             return False
-        if first.digest is None or self._pickled_size(value) is None:
+        if first.digest is None or self._pickled_size(value, allows_owner=first.variable.is_hidden) is None:
             return False
         return content_digest(value) != first.digest
 
@@ -105,14 +112,17 @@ class GlobalState:
 
     def saved_variables(self) -> list[Variable]:
         """Return those whose first values can be saved, which an atomic command rolls back."""
-        return [first.variable for first in self.first_values.values() if first.digest is not None]
+        return [*self.saved_by_key().values()]
+
+    def saved_by_key(self) -> dict[VariableKey, Variable]:
+        return {key: first.variable for key, first in self.first_values.items() if first.digest is not None}
 
     def changed_values(self) -> dict[VariableKey, Any]:
         """Return the variables that differ from their first values and can be saved."""
         changed = {}
         for key, first in self.first_values.items():
             value = self._read(first.variable)
-            if self._is_changed(first, value):
+            if first.variable.applies and self._is_changed(first, value):
                 # A snapshot cannot preserve the identity of a constant, which is of no use for the variable itself.
                 is_constant = value is first.value and id(value) in self._constants and not is_sentinel(value)
                 changed[key] = copy.copy(value) if is_constant else value

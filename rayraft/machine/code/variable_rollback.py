@@ -23,6 +23,7 @@ class VariableCheckpoint:
     """The values of some variables at one moment, with copies that show changes in place."""
 
     def __init__(self, variables: Collection[Variable]) -> None:
+        variables = [each for each in variables if each.applies]
         self._values = [(variable, variable.read()) for variable in one_per_attribute(variables)]
         self._attribute_names = [(each.read(), set(each.read())) for each in variables if each.is_attributes]
         # By the ID of a value. What must keep its identity is its own copy.

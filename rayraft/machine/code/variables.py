@@ -1,5 +1,6 @@
 """List the variables outside an object that its commands can reach: globals, closures and other classes' attributes.
 
+The *hidden* ones have no name of their own: default arguments, and what descriptors and cached functions hold.
 Names in the code only say where to look. Whether a variable has changed is observed
 (`rayraft.machine.code.global_state`).
 """
@@ -15,15 +16,19 @@ from types import CellType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
 from rayraft.errors import BadConfiguration
+from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.api.decorators import marked_methods, private_methods
+from rayraft.machine.code.function_caches import CacheWatch, can_watch
 from rayraft.machine.code.functions import (
     functions_for_attribute,
     nested_code_objects,
+    parameter_defaults,
     read_global,
     underlying_functions,
 )
 from rayraft.machine.code.modules import MAIN_MODULE, Overlay, is_user_module, modules_of_from_import
 from rayraft.machine.pickling import cloudpickle_private
+from rayraft.machine.wire.requests import HIDDEN_VARIABLE_RULES
 
 type VariableKey = tuple[str, str]  # (scope, name); snapshots store these
 UNBOUND: Any = object()
@@ -31,15 +36,47 @@ CODE_TYPES = (type, FunctionType, ModuleType)
 MAX_SEARCHED_ITEMS = 1_000  # of a container, which may be a table of functions
 _LOOKUPS_BY_STRING = frozenset({"getattr", "attrgetter", "methodcaller", "vars"})
 _ALL_ATTRIBUTES = "__dict__"
+_CONTAINERS = MutableMapping, MutableSequence, set
 # The cell in which the constructor of a dataclass keeps a default factory. The group is its name before Python 3.12.
 _DATACLASS_DEFAULT = re.compile(r"^__dataclass(_dflt_\w+)__$")
 
 
-class Variable(NamedTuple):
-    holder: Any  # a namespace, a class, a function, a cell or an instance
+class _Default(NamedTuple):
+    """The default of a parameter."""
+
+    function: Any
     name: str
 
     def read(self) -> Any:
+        return dict(parameter_defaults(self.function))[self.name]
+
+    def write(self, value: Any) -> None:
+        defaults = dict(parameter_defaults(self.function)) | {self.name: value}
+        positional = [*defaults.values()][: len(self.function.__defaults__ or ())]
+        self.function.__defaults__ = (*reversed(positional),)
+        self.function.__kwdefaults__ = dict(islice(defaults.items(), len(positional), None))
+
+
+class Variable(NamedTuple):
+    holder: Any  # a namespace, a class, a function, a cell, an instance, a `_Default` or a `CacheWatch`
+    name: str
+    is_hidden: bool = False
+
+    @property
+    def identity(self) -> tuple[int, str]:
+        """What tells this variable from the others in the process."""
+        if type(self.holder) is _Default:
+            return id(self.holder.function), f"{self.name}="
+        return id(self.holder), self.name
+
+    @property
+    def applies(self) -> bool:
+        """Whether the running entry, if any, takes this variable into account."""
+        return not (self.is_hidden and APPLY_CONTEXT.predates(HIDDEN_VARIABLE_RULES))
+
+    def read(self) -> Any:
+        if type(self.holder) in (_Default, CacheWatch):
+            return self.holder.read()
         if type(self.holder) is CellType:
             with suppress(ValueError):
                 return self.holder.cell_contents
@@ -50,7 +87,9 @@ class Variable(NamedTuple):
         return namespace if self.is_attributes else namespace.get(self.name, UNBOUND)
 
     def write(self, value: Any) -> None:
-        if type(self.holder) is CellType:
+        if type(self.holder) in (_Default, CacheWatch):
+            self.holder.write(value)
+        elif type(self.holder) is CellType:
             self.holder.cell_contents = value
         elif type(self.holder) is dict:
             self.holder[self.name] = value
@@ -62,6 +101,10 @@ class Variable(NamedTuple):
     def unbind(self) -> None:
         if type(self.holder) is dict:
             del self.holder[self.name]
+
+    @property
+    def is_cache(self) -> bool:
+        return type(self.holder) is CacheWatch
 
     @property
     def is_attributes(self) -> bool:
@@ -77,9 +120,9 @@ def variables_of(cls: type, overlay: Overlay | None) -> dict[VariableKey, Variab
     search = _Search(cls, overlay, includes_queries=False)
     if private := private_methods(cls):  # one that no command or query uses is there for callers
         search.mentioned |= private.keys() - names_used_by(cls, overlay, *marked_methods(cls))
-    variables = search.run()
+    variables = search.run_with_hidden()
     values = (variable.read() for variable in variables.values())
-    containers = {id(value) for value in values if issubclass(type(value), MutableMapping | MutableSequence | set)}
+    containers = {id(value) for value in values if issubclass(type(value), _CONTAINERS)}
     if containers:
         with_queries = _Search(cls, overlay, includes_queries=True).run()
         aliases = {key: each for key, each in with_queries.items() if id(each.read()) in containers}
@@ -99,7 +142,7 @@ def one_per_attribute(variables: Iterable[Variable]) -> Iterator[Variable]:
     for variable in variables:
         if variable.is_attributes:
             attributes = variable.read()
-            yield from (Variable(attributes, name) for name in attributes)
+            yield from (Variable(attributes, name, variable.is_hidden) for name in attributes)
         else:
             yield variable
 
@@ -125,6 +168,7 @@ class _Search:
         self._seen = {id(base): base for base in cls.__mro__}  # `ClassState` has their attributes
         self._modules: list[ModuleType] = []
         self._pending: list[Callable[[], None]] = []
+        self._hidden: list[Callable[[], None]] = []  # the searches that `run_with_hidden` adds
         marks = marked_methods(cls)
         self._queries = {name for name, mark in marks.items() if not (mark.is_command or includes_queries)}
         self.mentioned = {name for name in dir(cls) if name.startswith("__")} | (marks.keys() - self._queries)
@@ -140,13 +184,20 @@ class _Search:
                     self._follow(function, "")
                 for base in self._cls.__mro__:
                     if name in vars(base) and not name.startswith("__"):
-                        self._follow(vars(base)[name], "")
+                        self._follow_member(base, name)
                 for module in self._modules:
                     if name in vars(module):
                         self._add(self._scope(module.__name__), Variable(vars(module), name))
             while self._pending:
                 self._pending.pop()()
         return self.variables
+
+    def run_with_hidden(self) -> dict[VariableKey, Variable]:
+        """Find the hidden variables last, so that the others get the keys that snapshots have stored."""
+        plain = dict(self.run())
+        self._pending += self._hidden
+        self._hidden = self._pending
+        return {key: variable._replace(is_hidden=True) for key, variable in self.run().items()} | plain
 
     def _scope(self, module: str) -> str:
         """Omit the name of the class's own module, because an upgrade may move the class."""
@@ -171,6 +222,35 @@ class _Search:
             self._seen[id(value)] = value
             self._pending.append(partial(self._search, value, path))
 
+    def _follow_member(self, cls: type, name: str) -> None:
+        member = vars(cls)[name]
+        kind = type(member)
+        is_descriptor = hasattr(kind, "__get__") and self._is_users(kind.__module__) and kind.__dictoffset__
+        if is_descriptor and not issubclass(kind, type):
+            scope = "self" if cls is self._cls else f"{self._scope(cls.__module__)}:{cls.__name__}"
+            self._add_hidden((f"{scope}.{name}", _ALL_ATTRIBUTES), Variable(member, _ALL_ATTRIBUTES))
+        self._follow(member, "")
+
+    def _function_scope(self, function: FunctionType) -> str:
+        return f"{self._scope(function.__module__)}:{function.__qualname__.removeprefix(self._cls.__qualname__ + '.')}"
+
+    def _search_cache(self, member: Any) -> None:
+        while type(member) in (staticmethod, classmethod, property):
+            member = member.fget if type(member) is property else member.__func__
+        if not self._includes_queries and can_watch(member) and self._is_users(member.__module__):
+            variable = Variable(CacheWatch.of(member, self._is_users), f"{member.__name__}()")
+            self._add_hidden((self._function_scope(member), "cache"), variable)
+
+    def _add_hidden(self, key: VariableKey, variable: Variable) -> None:
+        self._hidden.append(lambda: self.variables.update({key: variable}))
+
+    def _search_defaults(self, function: FunctionType) -> None:
+        for name, value in parameter_defaults(function):
+            if issubclass(type(value), (*_CONTAINERS, Iterator)):
+                self._add(f"{self._function_scope(function)}()", Variable(_Default(function, name), name))
+            else:
+                self._follow(value, f"{self._function_scope(function)}().{name}")
+
     def _search(self, value: Any, path: str) -> None:
         kind: type = type(value)
         if kind is FunctionType:
@@ -194,6 +274,7 @@ class _Search:
             if path and kind.__dictoffset__ and not issubclass(kind, Enum):
                 self.variables[path, _ALL_ATTRIBUTES] = Variable(value, _ALL_ATTRIBUTES)
         elif kind.__module__ in ("builtins", "functools"):  # a property, a static method or a cached function
+            self._search_cache(value)
             for function in underlying_functions(value):
                 self._follow(function, "")
 
@@ -204,7 +285,7 @@ class _Search:
             self._follow(base, "")
         for name, member in list(vars(cls).items()):
             if hasattr(type(member), "__get__"):
-                self._follow(member, "")
+                self._follow_member(cls, name)
             elif not issubclass(cls, Enum):
                 self._add(f"{self._scope(cls.__module__)}:{cls.__name__}", Variable(cls, name))
 
@@ -215,6 +296,7 @@ class _Search:
         if not self._is_users(namespace.get("__name__")):
             return
         scope = self._scope(namespace["__name__"])
+        self._hidden.append(partial(self._search_defaults, function))
         for name in sorted(cloudpickle_private.extract_code_globals(function.__code__)):
             self._add(scope, Variable(namespace, name))
         for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):

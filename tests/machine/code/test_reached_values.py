@@ -1,11 +1,14 @@
-"""Constants and weak references give the answers of a plain instance after a restart."""
+"""Constants, weak references and hidden variables give the answers of a plain instance after a restart."""
 
 import importlib
 from typing import Any
 
 import pytest
 
+from rayraft.errors import BadCall
+from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.snapshots import StateNotPreserved
+from rayraft.machine.wire.requests import HIDDEN_VARIABLE_RULES
 from rayraft.testing import Sandbox
 from tests.machine.code.test_compatibility import Deployment, forget_modules, group  # noqa: F401
 from tests.machine.support import run, saved
@@ -24,6 +27,7 @@ class Store:
         self.step()
         raise ValueError
 """
+BUMP = "box = {}; box.count += 1; return box.count"
 MARKS = {
     "str": "'<removed task>'",
     "bytes": "b'<removed>'",
@@ -45,6 +49,21 @@ PROGRAMS = {
     for kind, value in MARKS.items()
 }
 PROGRAMS |= {
+    "cache": {"top": "@functools.cache\ndef get(name): return Box()", "step": BUMP.format("get('a')")},
+    "bounded cache": {
+        "top": "@functools.lru_cache(2)\ndef get(name): return Box()",
+        "step": BUMP.format("get(name=1)"),
+    },
+    "cache with a default": {"top": "@functools.cache\ndef get(seen=[]): return seen", "step": "return len(get())"},
+    "cache of a named function": {"top": "def make(x): return [x]\nget = functools.cache(make)"}
+    | {"step": "return get(1), make([])"},
+    "default": {"top": "def get(a=1, seen=[], *, b=2): seen.append(a + b); return seen", "step": "return [*get()]"},
+    "default instance": {"top": "def get(box=Box()): return box", "step": BUMP.format("get()")},
+    "descriptor": {
+        "top": "class Next:\n    last = 0\n    def __get__(self, *_): self.last += 1; return self.last",
+        "member": "number = Next()",
+        "step": "return self.number",
+    },
     "proxy": {"init": "self.box = Box(); self.weak = weakref.proxy(self.box)"}
     | {"step": "self.box.count += 1; return self.weak.count"},
     "reference": {
@@ -56,6 +75,24 @@ PROGRAMS |= {
         "self.values = weakref.WeakValueDictionary(enumerate(self.boxes)); "
         "self.keys = weakref.WeakKeyDictionary(dict.fromkeys(self.boxes))",
         "step": "self.boxes.pop(); return len(self.set), [*self.values], len(self.keys)",
+    },
+}
+# The object and a variable refer to each other. Only a snapshot saves both together.
+SHARED = {
+    "global": {"top": "FEES = {'a': 1}", "init": "self.fees = FEES", "step": "FEES['a'] += 1; return self.fees['a']"},
+    "class attribute": {"member": "FEES = []", "init": "self.all = [[self.FEES]]"}
+    | {"step": "self.FEES.append(1); return len(self.all[0][0])"},
+    "cached result": {
+        "top": "@functools.lru_cache\ndef get(): return Box()",
+        "init": "self.box = get()",
+        "step": "get().count += 1; return self.box.count",
+    },
+    "cached method": {"member": "@functools.cache\n    def get(self): return Box()", "step": BUMP.format("self.get()")},
+    "descriptor by instance": {
+        "top": "class Field:\n    def __init__(self): self.data = weakref.WeakKeyDictionary()\n"
+        "    def __get__(self, obj, cls): return self if obj is None else self.data.setdefault(obj, Box())",
+        "member": "box = Field()",
+        "step": BUMP.format("self.box"),
     },
 }
 
@@ -84,9 +121,9 @@ def restart(shop: Deployment) -> None:
     shop.restart()
 
 
-@pytest.mark.parametrize("name", PROGRAMS)
+@pytest.mark.parametrize("name", PROGRAMS | SHARED)
 def test_restart_changes_no_answer(shop: Deployment, name: str) -> None:
-    plain = start(shop, **PROGRAMS[name])
+    plain = start(shop, **(PROGRAMS | SHARED)[name])
     for _ in range(3):
         restart(shop)
         assert call(shop) == plain.step()
@@ -121,9 +158,49 @@ def test_changed_constant_without_equality_is_refused(shop: Deployment) -> None:
         saved(shop.machine)
 
 
+def test_older_entry_does_not_roll_back_a_default(shop: Deployment, monkeypatch: pytest.MonkeyPatch) -> None:
+    start(shop, **PROGRAMS["default"])
+    monkeypatch.setattr(APPLY_CONTEXT, "rules", HIDDEN_VARIABLE_RULES - 1)
+    with pytest.raises(ValueError, match=r"^$"):
+        call(shop, "fail")
+    assert call(shop) == [3, 3]
+
+
+def test_pure_cache_and_uncompared_constant_are_not_saved(shop: Deployment) -> None:
+    top = "KEY = 'secret'\n@functools.cache\ndef table(): return ['row']\n"
+    top += "@functools.cache\ndef depth(n): return n and depth(n - 1) + 1"
+    start(shop, top=top, step="return len(KEY), len(table()), depth(400)")
+    assert call(shop) == (6, 1, 400)
+    with shop.on_node():
+        snapshot = saved(shop.machine)
+    assert b"row" not in snapshot
+    assert b"secret" not in snapshot
+
+
 def test_edited_constant_leaves_the_stored_value(shop: Deployment) -> None:
     program = {"member": "", "init": "self.item = MARK", "step": "return self.item is MARK, self.item"}
     start(shop, top="MARK = 'old mark'", **program)
     shop.run_script("from shop_models import Store", shop_models="MARK = 'new mark'" + STORE.format(**program))
     shop.upgrade()
     assert call(shop) == (False, "old mark")
+
+
+CONNECT = "def connect():\n    db = sqlite3.connect(':memory:'); db.execute('create table t (x)'); return db\n"
+
+
+@pytest.mark.parametrize(
+    "top",
+    [
+        "DB = connect()\ndef get(): return DB",
+        "DB = None\ndef get():\n    global DB\n    DB = DB or connect(); return DB",
+        "@functools.cache\ndef get(): return connect()",
+    ],
+)
+@pytest.mark.filterwarnings("ignore:unclosed database")
+def test_write_to_a_global_database_is_refused(shop: Deployment, top: str) -> None:
+    member = "@rayraft.command\n    def count(self): return get().execute('select count(*) from t').fetchone()[0]"
+    start(shop, top=CONNECT + top, member=member, step="get().execute('insert into t values (1)')")
+    for _ in range(2):
+        with pytest.raises(BadCall, match=r"SQLite database in memory.*serialize"):
+            call(shop)
+        assert call(shop, "count") == 0
