@@ -29,7 +29,7 @@ from rayraft.cli.common import (
     stdout_console,
 )
 from rayraft.client.handle import Handle
-from rayraft.ray.admin.backup import local_backup
+from rayraft.ray.admin.backup_urls import local_backup
 from rayraft.ray.admin.cluster import Found
 from rayraft.ray.session import ray_session
 from rayraft.ray.settings import Settings

@@ -22,6 +22,26 @@ def check_group_name(name: str, *, of_shard: bool = False) -> None:
         raise BadConfiguration(f"a group name must be 1 to 100 letters, digits, '_', '.' or '-', not {name!r}")
 
 
+def shard_name(name: str, number: int) -> str:
+    """Return the group name of a shard of the object ``name``. User-chosen names cannot contain ``#``."""
+    return f"{name}#{number}"
+
+
+def is_shard(group: str) -> bool:
+    """Return whether the name has a shard number. The first shard in the root layout (`ShardLayout`) has none."""
+    return "#" in group
+
+
+def object_name_of(group: str) -> str:
+    """Return the name of the object that a group belongs to."""
+    return group.partition("#")[0]
+
+
+def shard_number_of(group: str) -> int:
+    """Return the shard number in a group name, or 0 for an unsharded object."""
+    return int(group.partition("#")[2] or 0)
+
+
 @dataclass(frozen=True, slots=True)
 class ShardLayout:
     """Maps shard numbers to names and locations. Shard n of ``kv`` is the group ``kv#n``, stored in ``shard-n``.

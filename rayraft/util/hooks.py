@@ -19,3 +19,8 @@ def workflow_workers() -> Any:
     """Return the module with `resume_workers`, for `start`, and `WorkflowActorReconciler`, for the supervisor."""
     load_workflows()
     return import_module("rayraft.workflows.on_ray.workers")
+
+
+def backup_reader() -> Any:
+    """Return the module that loads a backup for `rayraft.peek`. It imports RocksDB, which a client does not need."""
+    return import_module("rayraft.connecting.backup_reader")

@@ -13,7 +13,7 @@ from rayraft.archive.cloud_bucket import CloudBucket
 from rayraft.cli import app
 from rayraft.errors import ArchiveUnavailable, BadConfiguration, DamagedBackup
 from rayraft.lab.s3_server import S3Server
-from rayraft.ray.admin.backup import local_backup
+from rayraft.ray.admin.backup_urls import local_backup
 from rayraft.ray.sharding.backups import replacing_backup, verify_complete
 from tests.archive.support import names
 from tests.ray.sharding.support import write

@@ -14,9 +14,9 @@ from pathlib import Path
 from rayraft.archive.bucket import StoredObject
 from rayraft.archive.cloud_bucket import CloudBucket
 from rayraft.archive.retrying import RetryingBucket
-from rayraft.archive.urls import is_bucket_root, open_parent
+from rayraft.archive.urls import is_bucket_root, open_parent, url_or_path
 from rayraft.errors import ArchiveUnavailable, BadConfiguration, DamagedBackup, RayraftError
-from rayraft.ray.discovery.names import SHARD_DIRECTORY_PREFIX
+from rayraft.sharding.layout import SHARD_DIRECTORY_PREFIX
 from rayraft.storage.backup import SIGNATURE, check_replaceable
 from rayraft.storage.files import private_opener
 from rayraft.storage.space import translate_disk_errors
@@ -86,6 +86,20 @@ def downloaded(url: str) -> Iterator[Path]:
                 arg.replace(str(directory), bucket.url) if isinstance(arg, str) else arg for arg in error.args
             )
             raise
+
+
+@contextlib.contextmanager
+def local_backup(source: str | Path) -> Iterator[Path]:
+    """Yield a backup's local file or directory. A URL is downloaded to a temporary one, which is deleted on exit.
+
+    Raises DamagedBackup if the URL has no backup, and ArchiveUnavailable if the store cannot be read.
+    """
+    location = url_or_path(source)
+    if isinstance(location, Path):
+        yield location.expanduser()
+    else:
+        with downloaded(location) as path:
+            yield path
 
 
 def _list_matching(bucket: CloudBucket, pattern: re.Pattern[str]) -> list[StoredObject]:

@@ -17,6 +17,10 @@ from rayraft.ray.process.hosting.departures import departed_nodes
 from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.sharding.layout import SHARD_DIRECTORY_PREFIX as SHARD_DIRECTORY_PREFIX
 from rayraft.sharding.layout import ShardLayout
+from rayraft.sharding.layout import is_shard as is_shard
+from rayraft.sharding.layout import object_name_of as object_name_of
+from rayraft.sharding.layout import shard_name as shard_name
+from rayraft.sharding.layout import shard_number_of as shard_number_of
 
 if TYPE_CHECKING:
     from rayraft.ray.spec import Vitals
@@ -27,11 +31,6 @@ NAMESPACE = "rayraft"
 _SHARD_NAME_PATTERN = re.compile(r"(.+)#(\d+)")
 _HOST_PREFIX = "nodes-"  # starts the second part of a host actor's name
 HOST_TIMEOUT_SECONDS = 1.0  # if a host does not list its nodes in time, the Ray head's record decides
-
-
-def shard_name(name: str, number: int) -> str:
-    """Return the group name of a shard of the object ``name``. User-chosen names cannot contain ``#``."""
-    return f"{name}#{number}"
 
 
 def shard_numbers_in(groups: Mapping[str, Any], name: str) -> list[int]:
@@ -62,21 +61,6 @@ def display_name(groups: Mapping[str, Any], group: str) -> str:
 
 def several_shards_error(name: str) -> NoSuchGroup:
     return NoSuchGroup(f"{name!r} is sharded, but this operation applies to a single shard. Name one, such as {name}#0")
-
-
-def is_shard(group: str) -> bool:
-    """Return whether the name has a shard number. The first shard in the root layout (`ShardLayout`) has none."""
-    return "#" in group
-
-
-def object_name_of(group: str) -> str:
-    """Return the name of the object that a group belongs to."""
-    return group.partition("#")[0]
-
-
-def shard_number_of(group: str) -> int:
-    """Return the shard number in a group name, or 0 for an unsharded object."""
-    return int(group.partition("#")[2] or 0)
 
 
 def actor_name(group: str, node: NodeId) -> str:

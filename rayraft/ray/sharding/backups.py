@@ -8,7 +8,7 @@ from pathlib import Path
 from rayraft.archive.urls import url_or_path
 from rayraft.errors import BadConfiguration, DamagedBackup
 from rayraft.ray.admin.backup_urls import SHARD_BACKUP_NAME, uploading_shards
-from rayraft.ray.discovery.names import SHARD_DIRECTORY_PREFIX, is_shard, object_name_of, shard_name, shard_number_of
+from rayraft.sharding.layout import SHARD_DIRECTORY_PREFIX, is_shard, object_name_of, shard_name, shard_number_of
 from rayraft.storage.backup import BackupHeader, verify_backup
 from rayraft.storage.files import TEMPORARY_SUFFIX, sync_directory
 from rayraft.storage.space import translate_disk_errors

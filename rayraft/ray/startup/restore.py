@@ -31,7 +31,7 @@ from rayraft.raft.types import NodeId, SnapshotMeta
 from rayraft.ray import typed_handles
 from rayraft.ray.admin.actors import errors_by_node, format_node_reasons, gather
 from rayraft.ray.admin.archive import open_chain
-from rayraft.ray.admin.backup import local_backup
+from rayraft.ray.admin.backup_urls import local_backup
 from rayraft.ray.admin.cluster import Cluster
 from rayraft.ray.admin.upgrades import non_witness_members
 from rayraft.ray.discovery.names import SHARD_DIRECTORY_PREFIX, object_name_of, shard_number_of
