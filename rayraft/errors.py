@@ -125,7 +125,7 @@ class NoSuchGroup(RayraftError):
 
 
 class WrongGroup(NoSuchGroup):
-    """The handle's group is not running here, and another group has its name. That group was not affected."""
+    """The handle's group was destroyed, or another group has its name here. That other group was not affected."""
 
 
 class GroupExists(RayraftError):

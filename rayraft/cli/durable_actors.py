@@ -64,7 +64,7 @@ def delete_actor(handle: Handle, name: str) -> int:
     if not matches:
         guess = "".join(f" Did you mean {each!r}?" for each in get_close_matches(name, identities, 1))
         raise BadConfiguration(
-            f"{handle.name!r} has no state of a durable actor {name!r}.{guess} `rayraft status` lists the names"
+            f"{handle.name!r} has no state of a durable actor {name!r}.{guess} `rayraft status --verbose` lists them"
         )
     echo(f"deleting the state of {printable(matches[0])}", err=True)
     return int(delete_state(handle, matches[0]))

@@ -63,7 +63,7 @@ def _fetch_groups(name: str) -> ObjectStatus:
         warnings.append(f"only the first of the {shards} shards of {name} is running")
     machines = _machine_status(name, {name: locate_group(cluster.name, statuses[name], supervision)}, shards)
     warnings += machines.colocation_warnings()
-    return ObjectStatus(name, statuses, 1, supervision, warnings, machines)
+    return ObjectStatus(name, statuses, shards, supervision, warnings, machines)
 
 
 def _machine_status(name: str, groups: Mapping[str, GroupOnMachines], shards: int) -> MachineStatus:

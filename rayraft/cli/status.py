@@ -2,11 +2,12 @@
 
 import shlex
 from collections.abc import Callable, Collection, Mapping
-from typing import Any
+from dataclasses import replace
+from typing import Annotated, Any
 
 import msgspec
 
-from rayraft.cli.common import HELP_PANEL_ESSENTIALS, JsonFlag, command, echo, print_json, stdout_console, warn
+from rayraft.cli.common import HELP_PANEL_ESSENTIALS, JsonFlag, command, echo, flag, print_json, stdout_console, warn
 from rayraft.cli.connection import Target, connected
 from rayraft.cli.durable_actors import print_actors, with_durable_actors
 from rayraft.client.handle import Handle
@@ -19,24 +20,28 @@ from rayraft.ray.reports import node_locations
 from rayraft.ray.spec import SUPERVISOR_EXITED, explain_no_reply
 from rayraft.sharding.handle import ShardedHandle
 from rayraft.util.console import make_console, plain
+from rayraft.util.text import counted
 
 NO_SUPERVISION_BY_URL = "its state is not available through a gateway"
+VerboseFlag = Annotated[bool, flag("--verbose", help="Show everything, also for a healthy group.")]
 
 
 @command(
     HELP_PANEL_ESSENTIALS,
     exit_codes="0 if the group exists (even with nodes down), 1 if it does not, 2 on a usage error.",
 )
-def status(target: Target, as_json: JsonFlag = False) -> None:
+def status(target: Target, as_json: JsonFlag = False, verbose: VerboseFlag = False) -> None:
     """Show the state of each node in a group, and any problems.
 
-    Prints tables for membership, the log and the processes, then the state of the archive and of an unfinished reshard,
-    and one line per problem. Lines that start with "supervisor" come from the actor that replaces lost nodes, and show
-    what it is doing. For a sharded object, it prints one row per shard instead, with its number of keys. For a
-    store of durable actors, it lists each actor with the size of its state and the time of its last save.
+    For a healthy group, prints one line that says so, a table of its nodes or shards, and any warnings.
 
-    It also shows draining and lost machines, and says for each machine whether it may be switched off. That answer
-    covers only this object: other groups may use the same machine.
+    Otherwise, or with --verbose, it adds tables for the log and the processes, the state of the archive and of an
+    unfinished reshard, and one line per problem. Lines that start with "supervisor" come from the actor that replaces
+    lost nodes, and show what it is doing. For a store of durable actors, it lists each actor with the size of its state
+    and the time of its last save.
+
+    It then also shows draining and lost machines, and says for each machine whether it may be switched off. That
+    answer covers only this object: other groups may use the same machine.
 
       state   running; no answer (unreachable, or busy with a slow command);
               stuck (see `rayraft skip`); diverged (being rebuilt);
@@ -55,12 +60,35 @@ def status(target: Target, as_json: JsonFlag = False) -> None:
         from rayraft.cli.ray_status import fetch_status  # imports Ray
 
         found, locate = fetch_status(target.name, target.address), str
+    is_sharded = len(found.groups) > 1
+    warnings = [text for part, group in found.groups.items() for text in group.warnings(f"{part}: " * is_sharded)]
+    found = found._replace(warnings=found.warnings + warnings)
+    if found.is_healthy and not as_json:
+        stdout_console.print(plain(_healthy_line(found), "green"), soft_wrap=True)
+        if not verbose:
+            _show_briefly(found)
+            return
+    if is_sharded:
+        _show_sharded_object(found, as_json, locate)
+    else:
+        _show_group(found, as_json)
+
+
+def _healthy_line(found: ObjectStatus) -> str:
+    groups = [*found.groups.values()]
+    nodes = counted(sum(len(group.running_nodes) for group in groups), "node")
+    leaders = "every shard has a leader" if len(groups) > 1 else f"node {groups[0].leader} is the leader"
+    return f"{found.name} is healthy: {nodes} running, and {leaders}"
+
+
+def _show_briefly(found: ObjectStatus) -> None:
     if len(found.groups) > 1:
-        warnings = [warning for part, group in found.groups.items() for warning in group.warnings(f"{part}: ")]
-        _show_sharded_object(found._replace(warnings=found.warnings + warnings), as_json, locate)
+        make_console().print(shard_table(found.name, found.groups, found.shards))
     else:
         [group] = found.groups.values()
-        _show_group(found._replace(warnings=found.warnings + group.warnings()), as_json)
+        make_console().print(group.node_table("", MEMBER_COLUMNS))
+    _print_warnings(found.warnings)
+    _print_supervisor_activity(found, with_steps=False)
 
 
 def _fetch_through_gateway(handle: Handle) -> ObjectStatus:
@@ -81,7 +109,7 @@ def _fetch_through_gateway(handle: Handle) -> ObjectStatus:
 
 def _show_group(found: ObjectStatus, as_json: bool) -> None:
     name, groups, _, supervision, warnings, machines, _, actors = found
-    [(part, group)] = groups.items()
+    [group] = groups.values()
     if as_json:
         print_json(
             {
@@ -105,8 +133,7 @@ def _show_group(found: ObjectStatus, as_json: bool) -> None:
     for line in (*group.actor_option_lines(), *storage, *group.reshard_lines(), *group.problem_lines()):
         stdout_console.print(line)
     _print_warnings(warnings)
-    for activity in _supervisor_activity_lines(supervision, {*group.running_nodes, *machines.explains(part)}):
-        echo(f"supervisor: {activity}")
+    _print_supervisor_activity(found)
     _print_machines(machines)
 
 
@@ -145,17 +172,13 @@ def _show_sharded_object(found: ObjectStatus, as_json: bool, locate: Callable[[s
         for line in (*group.disk_state_lines(prefix), *group.archive_lines(prefix), *group.problem_lines(prefix)):
             stdout_console.print(line)
     _print_warnings(warnings)
-    if not isinstance(supervision, Supervision):
-        echo(f"supervisor: {_supervisor_activity_lines(supervision, ())[0]}")
-    for part, each in by_shard.items():
-        for activity in _supervisor_activity_lines(each, {*groups[part].running_nodes, *machines.explains(part)}):
-            echo(f"supervisor: {part}: {activity}")
+    _print_supervisor_activity(found)
     for part in groups:
         if int(part.rpartition("#")[2]) >= shards:
             echo(f"{part} will shut down once it has no keys and no connected clients")
     _print_machines(machines)
     first_shard = shlex.quote(locate(next(iter(groups))))
-    stdout_console.print(plain(f"for details on a shard, run: rayraft status {first_shard}", "dim"))
+    stdout_console.print(plain(f"for details on a shard, run: rayraft status {first_shard} --verbose", "dim"))
 
 
 def _print_machines(machines: MachineStatus) -> None:
@@ -166,6 +189,19 @@ def _print_machines(machines: MachineStatus) -> None:
 def _print_warnings(warnings: list[str]) -> None:
     for warning in warnings:
         warn(warning, err=False)
+
+
+def _print_supervisor_activity(found: ObjectStatus, *, with_steps: bool = True) -> None:
+    answers: Mapping[str, Supervision] = found.shard_supervision
+    if not isinstance(found.supervision, Supervision):
+        echo(f"supervisor: {_supervisor_activity_lines(found.supervision, ())[0]}")
+    elif len(found.groups) == 1:
+        answers = dict.fromkeys(found.groups, found.supervision)
+    for part, answer in answers.items():
+        prefix = f"{part}: " * (len(found.groups) > 1)
+        omitted = {*found.groups[part].running_nodes, *found.machines.explains(part)}
+        for activity in _supervisor_activity_lines(answer if with_steps else replace(answer, steps=()), omitted):
+            echo(f"supervisor: {prefix}{activity}")
 
 
 def _supervisor_activity_lines(supervision: SupervisorAnswer, omitted: Collection[int]) -> list[str]:

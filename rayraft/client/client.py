@@ -61,6 +61,7 @@ SIBLING_CHECK_SECONDS = 0.1  # how often an unused client checks whether its arc
 # A group that was shut down may be restarted. Calls wait for that for this fraction of their timeout, but at least this
 # many seconds.
 MIN_RESTART_GRACE_SECONDS, RESTART_GRACE_FRACTION = 5.0, 0.2
+GONE_GRACE_SECONDS = 1.0  # for a destroyed or replaced group: time for one more lookup, in case it was restored
 
 live_clients: weakref.WeakSet[Client] = weakref.WeakSet()  # all clients in this process
 
@@ -402,8 +403,8 @@ class Client(Pipeline):
         for packet in packets:
             if gone is None:
                 packet.stop_waiting_at = inf
-            elif is_replaced and packet.stop_waiting_at > now + MIN_RESTART_GRACE_SECONDS:
-                packet.stop_waiting_at = now + MIN_RESTART_GRACE_SECONDS
+            elif is_replaced and packet.stop_waiting_at > now + GONE_GRACE_SECONDS:
+                packet.stop_waiting_at = now + GONE_GRACE_SECONDS
             elif packet.stop_waiting_at == inf:
                 packet.stop_waiting_at = now + max(
                     MIN_RESTART_GRACE_SECONDS, packet.max_timeout * RESTART_GRACE_FRACTION

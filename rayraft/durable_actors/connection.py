@@ -73,6 +73,6 @@ class Connection:
             finally:
                 self.is_down = False
         raise StaleFence(
-            f"the store {self.name!r} was replaced by another group with that name. To load the state from there, "
-            "restart the actor with ray.kill(actor, no_restart=False)"
+            f"the store {self.name!r} was destroyed, or replaced by another group with that name. To load the state "
+            "from the new one, restart the actor with ray.kill(actor, no_restart=False)"
         )

@@ -25,7 +25,7 @@ class Outages:
 
     def replaced_error(self) -> WrongGroup:
         return WrongGroup(
-            f"this actor from as_actor belongs to a group {self._name!r} that is no longer running, and the name now "
+            f"this actor from as_actor belongs to a group {self._name!r} that was destroyed, or whose name now "
             "belongs to an unrelated group, which this call did not reach. Remove the actor with ray.kill(actor), and "
             f"create a new one with rayraft.as_actor(rayraft.connect({self._name!r}))"
         )

@@ -45,7 +45,7 @@ def status(ledger: None, monkeypatch: pytest.MonkeyPatch) -> Callable[[Reports],
 
     def show(reports: Reports) -> tuple[list[str], Any]:
         monkeypatch.setattr(FakeCluster, "status", lambda self: reports)
-        lines = invoke("status", "ledger").output.splitlines()
+        lines = invoke("status", "ledger", "--verbose").output.splitlines()
         relevant = [line for line in lines if line.startswith(("archive", "node ", "nodes "))]
         return relevant, json.loads(invoke("status", "ledger", "--json").output)
 

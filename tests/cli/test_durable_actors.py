@@ -55,14 +55,14 @@ def listed() -> dict[str, dict]:
 
 
 def test_status_lists_each_actor_with_its_size_and_last_save(fake: FakeRay) -> None:
-    assert "durable actor" not in invoke("status", "ledger").output
+    assert "durable actor" not in invoke("status", "ledger", "--verbose").output
     start(fake, "team/large", "x" * 3_000_000)
     start(fake, "[red]:100:{a}")
     actors = listed()
     assert actors.keys() == {"team/large", "[red]:100:{a}"}
     assert 3_000_000 < actors["team/large"]["bytes"] < 3_100_000
     assert actors["team/large"]["saved_at"] > 0
-    assert "[red]:100:{a}" in invoke("status", "ledger").output
+    assert "[red]:100:{a}" in invoke("status", "ledger", "--verbose").output
 
 
 def test_status_does_not_ask_a_store_without_a_leader(fake: FakeRay, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -68,9 +68,9 @@ def test_object_size_sums_local_replicas_and_excludes_disk_caches(
 
 @pytest.mark.usefixtures("ledger")
 def test_status_shows_a_large_object_as_a_warning_not_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert "state on disk" not in invoke("status", "ledger").output
+    assert "state on disk" not in invoke("status", "ledger", "--verbose").output
     monkeypatch.setattr(FakeCluster, "status", lambda self: reports(GB, 2 * GB, GB))
-    output = invoke("status", "ledger").output
+    output = invoke("status", "ledger", "--verbose").output
     assert "state on disk: 1.00 GiB to 2.00 GiB per node" in output
     assert "node 1: too large" in output
     found = json.loads(invoke("status", "ledger", "--json").output)

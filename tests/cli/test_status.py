@@ -8,6 +8,8 @@ from ray.exceptions import ActorUnavailableError
 
 from rayraft.errors import CommandFailed, DiskFull, StateDiverged
 from rayraft.raft.types import Configuration
+from rayraft.ray.admin.group_status import GroupStatus
+from rayraft.ray.admin.machine_status import GroupOnMachines, MachineStatus, ObjectStatus
 from rayraft.ray.control.policy import Rules, Supervision
 from rayraft.ray.machines.placement import ZONE_LABEL, Machine, Place
 from rayraft.ray.spec import NodeReport, NodeState
@@ -57,6 +59,40 @@ def test_status_warns_if_one_zone_holds_a_majority_of_voters(
 
 def test_status_of_a_healthy_group_prints_no_notes(shown: Callable[..., list[str]]) -> None:
     assert shown(healthy())[1:] == []
+
+
+def test_status_of_a_healthy_group_is_one_line_and_one_table(shown: Callable[..., list[str]]) -> None:
+    headline, *table = filter(str.strip, shown(healthy())[0].splitlines())
+    assert headline == "ledger is healthy: 3 nodes running, and node 1 is the leader"
+    [rule] = [at for at, line in enumerate(table) if "─" in line]
+    assert [line.split()[0] for line in table[rule + 1 :]] == ["1", "2", "3"]
+    verbose = invoke("status", "ledger", "--verbose").output
+    assert verbose.startswith(headline)
+    assert all(text in verbose for text in ("commit", "data/node-2", "may I switch off"))
+
+
+def test_status_shows_everything_unless_the_group_is_healthy(shown: Callable[..., list[str]]) -> None:
+    leaderless = healthy() | {1: report(1, NodeState.RUNNING, None, replica("candidate", 9, 9))}
+    for reports in (leaderless, healthy() | {3: TimeoutError("no answer")}):
+        output = shown(reports)[0]
+        assert "healthy" not in output
+        assert all(text in output for text in ("commit", "data/node-2", "may I switch off"))
+
+
+@pytest.mark.usefixtures("ledger")
+@pytest.mark.parametrize(("running", "is_healthy"), [(1, False), (2, False), (3, True)])
+def test_a_sharded_object_is_healthy_only_with_all_its_shards(
+    monkeypatch: pytest.MonkeyPatch, running: int, is_healthy: bool
+) -> None:
+    groups = {f"ledger#{number}": GroupStatus(healthy()) for number in range(running)}
+    located = {part: GroupOnMachines(group, {}, None) for part, group in groups.items()}
+    machines = MachineStatus("ledger", located, lambda label: None)
+    found = ObjectStatus("ledger", groups, 3, Supervision(Rules(), 7, (), (), None), [], machines)
+    monkeypatch.setattr("rayraft.cli.ray_status.fetch_status", lambda name, address: found)
+    lines = invoke("status", "ledger").output.strip().splitlines()
+    assert (lines[0] == "ledger is healthy: 9 nodes running, and every shard has a leader") is is_healthy
+    assert ("healthy" in lines[0]) is is_healthy
+    assert lines[-1].split()[0] == "ledger#2" or not is_healthy
 
 
 def test_status_hides_an_outdated_supervisor_note_about_a_recovered_node(shown: Callable[..., list[str]]) -> None:

@@ -4,7 +4,7 @@ import copy
 from collections import defaultdict
 from typing import NamedTuple
 
-from rayraft.errors import CommandTimeout, GatewayError, NoQuorum, RayraftError
+from rayraft.errors import CommandTimeout, GatewayError, NoQuorum, RayraftError, WrongGroup
 from rayraft.machine.calls import decode_node_error
 from rayraft.machine.wire.requests import Status, decode_leader_hint
 from rayraft.raft.types import NO_NODE, NodeId
@@ -99,6 +99,8 @@ class NodeErrors:
     def timeout_error(self, message: str, advice: str, *, outcome_known: bool) -> CommandTimeout:
         """Return the error for a caller, with the reasons between ``message`` and ``advice``."""
         why = str(self)
-        error = CommandTimeout(f"{message}{why and ': '}{why}. {advice}", outcome_known=outcome_known)
+        is_gone = isinstance(self.shutdown_error, WrongGroup)  # so it is no use to wait or to try again
+        text = why if is_gone else f"{message}{why and ': '}{why}. {advice}"
+        error = CommandTimeout(text, outcome_known=outcome_known)
         error.__cause__ = self.cause
         return error

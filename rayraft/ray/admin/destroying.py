@@ -59,6 +59,8 @@ def delete_data(name: str, data_dir: str, first: registry.GroupRecord | None) ->
             f"{', '.join(f'{place} ({why})' for place, why in problems.items())}. Once that is fixed, run `rayraft "
             f"destroy {name} --data-dir {data_dir}`. If those disks are gone for good, run `rayraft forget {name}`"
         )
+    if first is not None:
+        registry.record_destroyed(name, first)
     registry.forget_destroyed(name, data_dir, groups)
 
 

@@ -31,6 +31,7 @@ type ReportsByNode = Mapping[int, NodeReport | Exception]
 MEMBER_COLUMNS = ("node", "state", "member", "role", "term", "lag", "machine")
 LOG_COLUMNS = ("node", "first", "last", "commit", "applied", "snapshot")
 PROCESS_COLUMNS = ("node", "host", "pid", "nice", "memory", "disk", "directory")
+MAX_HEALTHY_ARCHIVE_LAG_SECONDS = 60.0  # as in the alert RayraftArchiveBehind
 STYLE_BY_LEVEL = {"": "", "warn": "yellow", "bad": "red"}
 # Column headers for the fields whose JSON key is not self-explanatory.
 COLUMN_HEADER_OVERRIDES = {
@@ -68,6 +69,16 @@ class GroupStatus:
         # A partitioned leader can briefly still report that it is serving, so the highest term wins.
         serving = [(replica.term, node) for node, replica in self._replica_reports.items() if replica.serves]
         self.leader = max(serving)[1] if serving else None
+
+    @property
+    def is_healthy(self) -> bool:
+        """Whether the group has a leader and all its nodes, with no problem and no unfinished reshard to report."""
+        if self.leader is None or len(self.running_nodes) < len(self.rows_by_node):
+            return False
+        archive = self.archive
+        if archive and (archive["gaps"] or (archive["lag_s"] or 0) > MAX_HEALTHY_ARCHIVE_LAG_SECONDS):
+            return False
+        return not self.problems() and not self.reshard_summary()
 
     @property
     def latency_breakdown(self) -> LeaderSteps | None:

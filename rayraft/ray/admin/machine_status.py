@@ -276,6 +276,11 @@ class ObjectStatus(NamedTuple):
     shard_supervision: Mapping[str, Supervision] = MappingProxyType({})  # for each shard that the supervisor reports on
     durable_actors: Sequence[Mapping[str, Any]] = ()  # if the object is their store
 
+    @property
+    def is_healthy(self) -> bool:
+        is_complete = len(self.groups) == self.shards
+        return is_complete and not self.machines.leaving and all(group.is_healthy for group in self.groups.values())
+
 
 def _machine_label(groups: Collection[GroupOnMachines]) -> str:
     labels = [group.placement.label for group in groups if group.placement is not None]

@@ -17,7 +17,7 @@ from rayraft.client.handle import ClientProvider
 from rayraft.client.process.interrupts import wait_for
 from rayraft.client.process.shared_clients import ClientKey, hold_shared_client, shared_clients
 from rayraft.client.waiting import WaitableFuture
-from rayraft.errors import ClientClosed, NoQuorum
+from rayraft.errors import ClientClosed, NoQuorum, NoSuchGroup
 from rayraft.raft.types import NodeId
 from rayraft.ray.client.connection import inherit_connection
 from rayraft.ray.client.endpoints import RayEndpoints
@@ -63,9 +63,15 @@ def _find_nodes(group: str, binding: Binding, left_s: float, timeout_s: float) -
     """Run `find_nodes` on another thread and wait up to ``left_s``, because Ray waits for its head forever."""
     lookup = WaitableFuture()
 
+    def look_up() -> Mapping[NodeId, Any]:
+        try:
+            return binding.check(group, find_nodes(running_name(group)))
+        except NoSuchGroup as error:
+            raise binding.destroyed_error() or error from None
+
     def find() -> None:
         try:
-            lookup.set_result(binding.check(group, find_nodes(running_name(group))))
+            lookup.set_result(look_up())
         except BaseException as error:
             lookup.set_exception(error)
 

@@ -17,7 +17,7 @@ from rayraft.ray.discovery.names import (
     resolve_group,
     shard_name,
 )
-from rayraft.ray.discovery.registry import GroupRecord, find_record
+from rayraft.ray.discovery.registry import GroupRecord, find_record, was_destroyed
 from rayraft.ray.spec import NodeSpec
 
 IDENTIFY_TIMEOUT_SECONDS = 2.0  # if no node responds for this long, the Ray cluster's record decides
@@ -104,6 +104,16 @@ class Binding:
         actors = self._anchor_actors(running)
         if actors or (has_helpers and self._record() is not None):
             self._check_anchor(actors)
+
+    def destroyed_error(self) -> WrongGroup | None:
+        """Return the error for calls if the object was destroyed, and has not been restored under its name since."""
+        name = object_name_of(self.anchor)
+        if not was_destroyed(name, self.cluster_id):
+            return None
+        record = self._record()
+        if record is not None and self.cluster_id in (record.cluster_id, *record.template.ancestors):
+            return None
+        return WrongGroup(f"{name!r} was destroyed, and its data deleted. To begin a new one, call rayraft.start")
 
     def _check_connection(self) -> None:
         if self.ray_client is not None and self.ray_client.is_open and current_connection() is not self.ray_client:

@@ -96,6 +96,20 @@ def is_destroying(name: str, data_dir: str) -> bool:
     return bool(_call_kv_store("get", _key(name, _DESTROYING + data_dir)))
 
 
+def record_destroyed(name: str, first: GroupRecord) -> None:
+    """Leave a tombstone for the object's handles, including those that have followed it through a restore."""
+    for cluster_id in (first.cluster_id, *first.template.ancestors):
+        _call_kv_store("put", _tombstone_key(name, cluster_id), b"1")
+
+
+def was_destroyed(name: str, cluster_id: str) -> bool:
+    return bool(_call_kv_store("get", _tombstone_key(name, cluster_id)))
+
+
+def _tombstone_key(name: str, cluster_id: str) -> bytes:
+    return _key("", f"destroyed:{name}:{cluster_id}")  # not among the records of the name, which is free again
+
+
 def forget_destroyed(name: str, data_dir: str, groups: Iterable[tuple[str, str]]) -> None:
     """Delete the records of an object and of its ``groups``, which are names with directories."""
     for group, directory in reversed([*groups]):  # the first one leads another attempt to the rest

@@ -1,9 +1,11 @@
 """An object is resumed without its program, and destroyed without a trace and without other losses."""
 
+import math
 from pathlib import Path
 from typing import Any
 
 import pytest
+from ray import cloudpickle
 
 import rayraft
 from rayraft.raft.types import NodeId
@@ -81,8 +83,9 @@ def test_a_resharded_object_is_resumed_and_destroyed(
     assert record.template.config.snapshot_entries == 777
     handle = rayraft.connect(name)
     assert handle.add("a") == 2
+    copy = cloudpickle.dumps(handle.options(timeout=math.inf))
     assert invoke("destroy", name).exit_code == 1  # nobody confirms
-    assert sum(len(copy.counts) for copy in rayraft.peek(handle)) == 6
+    assert sum(len(part.counts) for part in rayraft.peek(handle)) == 6
 
     (data / "notes").touch()
     with monkeypatch.context() as patch:
@@ -92,6 +95,8 @@ def test_a_resharded_object_is_resumed_and_destroyed(
     with pytest.raises(rayraft.LostDisk, match="partly destroyed"):
         rayraft.start(Counts, **options)
     assert invoke("destroy", name, "--yes").exit_code == 0
+    with pytest.raises(rayraft.RayraftError, match="was destroyed"):
+        cloudpickle.loads(copy).add("a")
     assert files_in(data) == {"notes"}
     assert not [actor for actor in actor_names() if actor.startswith(name)]
 
