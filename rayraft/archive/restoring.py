@@ -3,8 +3,9 @@
 import math
 import time as clocks
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
+from functools import partial
 
 import msgspec
 
@@ -18,6 +19,7 @@ from rayraft.archive.timeline import (
     clock_periods,
     first_dated_record,
     last_index_at,
+    last_index_proposed_by,
 )
 from rayraft.errors import DamagedArchive, WrongArchive
 from rayraft.machine.api.services import TOKENS_PER_SECOND
@@ -76,10 +78,10 @@ def point_at(chain: Chain, head: RecordHeader, time: float) -> RestorePoint:
     Raises WrongArchive if the archive does not cover that moment, or if there are two such moments.
     """
     periods = clock_periods(head)
-    found = (_point_in(chain, head, period, time) for period in periods if period.start <= time <= period.end)
-    points = {point.last_index: point for point in found if point is not None}
+    found = ((each, _point_in(chain, head, each, time)) for each in periods if each.start <= time <= each.end)
+    points = {point.last_index: (period, point) for period, point in found if point is not None}
     if len(points) == 1:
-        return points.popitem()[1]
+        return _with_commands_in_flight(chain, *points.popitem()[1])
     with unless_expired(chain, head.oldest):
         earliest = earliest_time(chain, head)
     steps = periods[0].later_steps
@@ -131,18 +133,39 @@ def _point_in(chain: Chain, head: RecordHeader, period: ClockPeriod, time: float
     except UndatedEntry as error:
         problem = f"commands before {format_time(math.ceil(error.args[1]))} were logged while the archive was off"
         raise _not_covered_error(chain, time, f"{problem}, so their times are unknown. Choose a later time") from None
-    if last_index is None:
-        return None
+    return None if last_index is None else _extended(point, header, entries, last_index)
+
+
+def _with_commands_in_flight(chain: Chain, period: ClockPeriod, point: RestorePoint) -> RestorePoint:
+    """Add the commands that were proposed by the point's time, but committed only after a later record was written."""
+    numbers = range(point.record + 1, period.records.stop)
+    with suppress(DamagedArchive):  # none of them was acknowledged by that time, so the point is valid without them
+        while following := bisect_records(chain, numbers, partial(_ends_by, point.last_index))[1]:
+            header, entries = chain.record(following.number)
+            if header.last_index - len(entries) != point.last_index:  # a gap, or the point ends within this record
+                break
+            point = _extended(point, header, entries, last_index_proposed_by(point.time, period, entries))
+            if point.last_index < header.last_index:
+                break
+    return point
+
+
+def _ends_by(index: int, header: RecordHeader) -> bool:
+    return header.last_index <= index
+
+
+def _extended(point: RestorePoint, header: RecordHeader, entries: list[Entry], last_index: int) -> RestorePoint:
+    """Extend a point by the entries up to ``last_index`` of the segment that follows it."""
     while (safe := Repairs(entries).safe_commit_index(last_index, last_index)) < last_index:
         last_index = safe  # a poison command needs its repair
-    if last_index <= before.last_index:
+    if last_index <= point.last_index:
         return point
     return msgspec.structs.replace(
         point,
-        first_segment=before.first_segment or header.number,
+        first_segment=point.first_segment or header.number,
         last_segment=header.number,
         last_index=last_index,
-        last_term=entries[last_index - before.last_index - 1].term,
+        last_term=entries[last_index - point.last_index - 1].term,
         machine_version=header.machine_version,
     )
 

@@ -62,6 +62,8 @@ class Timeline:
         """Apply a reading that was taken after the entry at ``last_index`` was proposed."""
         last = self.reading
         if reading[:2] <= last[:2]:  # a command that was still uncommitted at the last reading
+            if self.time < reading.time <= self.time + TOLERANCE_SECONDS:  # the two clocks are rounded separately
+                self.time = reading.time
             return
         if reading.term == last.term:
             passed = reading.log_time - last.log_time
@@ -147,6 +149,16 @@ def last_index_at(
         if latest > time or entry.index >= period.indexes.stop:
             return None if period.skips(previous, reading) else entry.index - 1
     return None if period.skips(timeline.reading, header.clock) else header.last_index
+
+
+def last_index_proposed_by(time: float, period: ClockPeriod, entries: list[Entry]) -> int:
+    """Return the index before the first command that is not known to be from ``period`` and up to ``time``."""
+    for entry in entries:
+        reading = reading_of(entry)
+        is_early = reading is not None and reading.time <= time and entry.index in period.indexes
+        if entry.kind is EntryKind.COMMAND and not is_early:
+            return entry.index - 1
+    return entries[-1].index
 
 
 def _bounds(entry: Entry, last: ClockReading, before: RecordHeader, header: RecordHeader) -> tuple[float, float]:

@@ -35,6 +35,7 @@ COMMANDS_BY_PANEL: Final = {
         "top": ("top", "Show a group's live throughput, latency and node states until Ctrl-C."),
         "ui": ("ui", "Serve a live web UI for all groups until Ctrl-C."),
         "events": ("events", "Show a group's recent elections, membership changes, drains, snapshots and failures."),
+        "history": ("history", "List recent commands with their times, arguments and callers."),
         "monitoring": ("monitoring", "Write Prometheus alert rules and a Grafana dashboard."),
     },
     common.HELP_PANEL_OPERATIONS: {

@@ -221,6 +221,9 @@ def _render_call(call: Outline, depth: int) -> Iterator[str]:
     if name == "rebuild_chain":
         yield from _render_error_chain(arguments[0].items, 0, depth)
         return
+    if name == "Sealed" and arguments:
+        yield from _render(outline(arguments[0]), depth + 1)
+        return
     if name == "raise_unreadable":
         yield f"<not stored: {arguments[0]}>"
         return

@@ -8,6 +8,7 @@ from rayraft.raft.ready import RaftConfig
 from rayraft.versions import between_versions
 
 ReplayCheckLevel = Literal["strict", "outcomes", "off"]
+DEFAULT_SNAPSHOT_TRAILING = 1_000
 
 
 @between_versions
@@ -23,7 +24,7 @@ class ReplicaConfig:
     snapshot_bytes: int = 256 << 20
     # This many entries or bytes before a snapshot, whichever is less, are kept in the log so that a slightly lagging
     # follower needs no snapshot.
-    snapshot_trailing: int = 1_000
+    snapshot_trailing: int = DEFAULT_SNAPSHOT_TRAILING
     snapshot_trailing_bytes: int = 64 << 20
     # The combined bandwidth limit for snapshot transfers to all followers. 0 means no limit.
     snapshot_bytes_per_second: int = 128 << 20

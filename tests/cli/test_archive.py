@@ -166,12 +166,15 @@ def test_cli_restores_a_flushed_archive_to_a_point_in_time_and_reports_an_outage
     [info] = json.loads(succeed("archive", "info", url, "--json"))["archives"]
     assert (info["group"], info["writer"]) == ("source", "live")
     kv.delete("key")
+    put, delete = json.loads(succeed("history", "source", "--limit", 2, "--json"))["commands"]
+    assert (put["method"], put["arguments"], delete["method"]) == ("put", "'key', 'kept'", "delete")
     succeed("shutdown", "source")
+    assert json.loads(succeed("history", url, "--method", "delete", "--json"))["commands"] == [delete]
     assert "released the archive" in succeed("archive", "info", url)
     assert "intact" in succeed("archive", "verify", url)
     start_group.names.append("clone")
     options = ["--name", "clone", "--data-dir", tmp_path / "clone", "--nodes", 1, "--archive", new_url]
-    output = succeed("restore", url, "--at", info["restorable_until"], "--retention-days", 2, *options)
+    output = succeed("restore", url, "--at", delete["before"], "--retention-days", 2, *options)
     assert f"restored from {url} as of 20" in output
     assert succeed("get", "clone", "key") == "kept\n"
     assert json.loads(succeed("status", "clone", "--json"))["archive"]["retention_s"] == 2 * 86_400

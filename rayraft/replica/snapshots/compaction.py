@@ -85,11 +85,12 @@ class Compaction:
         )
         # The log size between consecutive snapshots, by the index of the later one; only for snapshots with files.
         self._interval_bytes: dict[int, int] = {}
-        self._recent_entry_sizes = deque[int](maxlen=self._config.snapshot_trailing)  # of applied entries, in log order
+        self._recent_entry_sizes = deque[int](maxlen=policy.trailing_limit(self._config, is_idle=True))  # in log order
         self._snapshot_began_at = 0.0
         self._last_snapshot_seconds = 0.0  # from the start of the last snapshot until this node found it saved
         self._stopwatch = Stopwatch(shared.clock)  # of the last save and its trial load
         self._snapshot_requested = False
+        self._is_request_idle = False  # whether idleness is the only reason for the last request
         self._leadership_transfer_attempted = False  # for the snapshot that is due
         self._first_index_to_keep = 0  # the first log index to keep once the snapshot in progress is durable
         self._pending_snapshot: SnapshotMeta | None = None  # durable, but not recorded until it is verified
@@ -315,8 +316,9 @@ class Compaction:
 
     # --- taking and recording snapshots -------------------------------------------------------------------------------
 
-    def request_snapshot(self) -> None:
+    def request_snapshot(self, *, is_idle: bool = False) -> None:
         """Request a snapshot as soon as one can be taken."""
+        self._is_request_idle = is_idle
         self._snapshot_requested = self._health.halted is None
         self.has_work = True
 
@@ -365,6 +367,7 @@ class Compaction:
 
         A request for a snapshot is consumed even if none is started.
         """
+        is_idle = self._snapshot_requested and self._is_request_idle
         self._snapshot_requested = False
         self._leadership_transfer_attempted = False
         self.has_work = True
@@ -391,7 +394,7 @@ class Compaction:
             self._instance.rows.drop_unused_tables()
         self._interval = policy.Interval(index, self._config.snapshot_entries)
         # Keep some entries that the snapshot covers, so that a slightly lagging follower needs no snapshot.
-        trailing_count = policy.trailing_entry_count(self._config, self._recent_entry_sizes)
+        trailing_count = policy.trailing_entry_count(self._config, self._recent_entry_sizes, is_idle=is_idle)
         self._first_index_to_keep = index + 1 - trailing_count
         meta = SnapshotMeta(index, term, configuration)
         pause = self._apply_pause.at(index)

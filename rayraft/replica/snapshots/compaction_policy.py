@@ -2,19 +2,20 @@
 
 from collections.abc import Collection, Mapping, Reversible
 from dataclasses import dataclass
-from itertools import accumulate
+from itertools import accumulate, islice
 from math import inf
 
 from rayraft.machine.archive_state import ArchiveState
 from rayraft.raft.progress import FollowerProgress
 from rayraft.raft.quorum import UNBOUNDED_INDEX
 from rayraft.raft.types import NodeId, SnapshotMeta
-from rayraft.replica.config import ReplicaConfig
+from rayraft.replica.config import DEFAULT_SNAPSHOT_TRAILING, ReplicaConfig
 
 # A snapshot of a state in memory is a pass over all of it, so it is due later than one of a state on disk: after this
 # multiple of ``max_replay_time``. The replay can grow to twice that, until a comparison has verified the snapshot.
 MEMORY_REPLAY_TIME_FACTOR = 5
 REPLAY_SECONDS_PER_SNAPSHOT_SECOND = 10  # for a state in memory
+IDLE_SNAPSHOT_TRAILING = 100_000
 
 
 @dataclass(slots=True)
@@ -51,9 +52,21 @@ def replay_limit(config: ReplicaConfig, snapshot_seconds: float, *, is_in_memory
     )
 
 
-def trailing_entry_count(config: ReplicaConfig, entry_sizes: Reversible[int]) -> int:
+def trailing_limit(config: ReplicaConfig, *, is_idle: bool) -> int:
+    """Return the most entries to keep before a snapshot.
+
+    One that is taken only because the object is idle leaves the log to `rayraft history`, unless the settings ask for
+    a short log.
+    """
+    if is_idle and config.snapshot_trailing >= DEFAULT_SNAPSHOT_TRAILING:
+        return max(config.snapshot_trailing, IDLE_SNAPSHOT_TRAILING)
+    return config.snapshot_trailing
+
+
+def trailing_entry_count(config: ReplicaConfig, entry_sizes: Reversible[int], *, is_idle: bool = False) -> int:
     """Return how many of the last entries to keep, so that a slightly lagging follower needs no snapshot."""
-    return sum(total <= config.snapshot_trailing_bytes for total in accumulate(reversed(entry_sizes)))
+    sizes = islice(reversed(entry_sizes), trailing_limit(config, is_idle=is_idle))
+    return sum(total <= config.snapshot_trailing_bytes for total in accumulate(sizes))
 
 
 def first_index_for_archive(archive: ArchiveState, uploading: SnapshotMeta | None) -> int:

@@ -188,7 +188,7 @@ class PlannedSnapshots:
         if is_needed and not self._has_failed_verification() and compaction.is_state_small(MAX_IDLE_SNAPSHOT_BYTES):
             self._spent_until = max(self._earliest_idle_snapshot(), now - MAX_SAVED_UP_SECONDS)
             self._last_idle_at = self._idle_at
-            compaction.request_snapshot()
+            compaction.request_snapshot(is_idle=True)
         self._idle_at = FOREVER
 
     def _earliest_idle_snapshot(self) -> float:

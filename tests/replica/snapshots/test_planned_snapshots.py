@@ -1,6 +1,7 @@
 """A small object gets a snapshot when it goes idle. `tests.ray.admin.test_stop_snapshots` covers planned stops."""
 
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -10,7 +11,7 @@ from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.types import NodeId
 from rayraft.replica.faults.divergence_check import DivergenceCheck
 from rayraft.replica.faults.health import HaltReason
-from rayraft.replica.snapshots import planned_snapshots
+from rayraft.replica.snapshots import compaction_policy, planned_snapshots
 from rayraft.replica.snapshots.compaction import Compaction
 from tests.replica.support import Caller, Group, no_snapshots
 
@@ -29,8 +30,10 @@ class Tally:
 
 
 class Idling(Group):
-    def __init__(self, delay: float | None = 3.0) -> None:
-        super().__init__(Tally, digest_entries=1000, idle_snapshot_delay=delay, idle_after=5, idle_heartbeat_interval=2)
+    def __init__(self, delay: float | None = 3.0, **settings: Any) -> None:
+        super().__init__(
+            Tally, digest_entries=1000, idle_snapshot_delay=delay, idle_after=5, idle_heartbeat_interval=2, **settings
+        )
         self.caller = Caller(self, self.elect())
 
     def make_machine(self, node: NodeId) -> ReplicatedMachine:
@@ -116,3 +119,17 @@ def test_halted_node_takes_no_snapshot() -> None:
 
 def test_idle_snapshots_can_be_disabled() -> None:
     assert Idling(None).snapshots_after("add", 10) == [0, 0, 0]
+
+
+def test_idle_snapshot_keeps_the_log_and_a_requested_one_compacts_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(compaction_policy, "DEFAULT_SNAPSHOT_TRAILING", 2)
+    group = Idling(snapshot_trailing=2)
+    for _ in range(5):
+        group.snapshots_after("add", 0)
+    assert group.snapshots_after("add", 6) == [1, 1, 1]
+    leader = group.elect()
+    assert leader.raft.log.first_index() == 1
+    group.snapshots_after("add", 0)
+    leader.snapshots.compaction.request_snapshot()
+    group.snapshots_after(None, 6)
+    assert leader.raft.log.first_index() == leader.recorded_snapshot.index - 1
