@@ -13,6 +13,7 @@ from rayraft.machine.calls import (
     decode_msgpack_call,
 )
 from rayraft.machine.objects import UPGRADE_COMMAND
+from rayraft.machine.sharding.routes import MODIFY_COMMAND
 from rayraft.machine.streamed_queries import STREAMED_QUERY
 from rayraft.machine.timer_calls import FIRE_TIMER_COMMAND
 from rayraft.machine.wire.fragments import Reassembly
@@ -107,6 +108,9 @@ def describe_call(item: Any) -> tuple[str, str]:
     method, arguments, keywords = _parse_pickled_call(item)
     if method == UPGRADE_COMMAND:
         return _shown_name(method), f"from version {arguments[0]}"
+    if method == MODIFY_COMMAND:
+        name, key, _function, *rest = arguments + [None] * (3 - len(arguments))  # the pickle may be cut off
+        arguments, keywords = [Outline("name", name), *rest], [] if key is None else ["key", key]
     shown = [preview(each, PREVIEW_CHARS) for each in arguments[:PREVIEW_CHARS]]
     pairs = zip(keywords[::2], keywords[1::2], strict=False)
     shown += [f"{name}={preview(value, PREVIEW_CHARS)}" for name, value in pairs]

@@ -240,7 +240,7 @@ def _render_call(call: Outline, depth: int) -> Iterator[str]:
     elif name in ("_frombuffer", "_reconstruct"):  # NumPy
         yield "ndarray" + (f"(shape={preview(arguments[2], 40)})" if len(arguments) == 4 else f"({ELLIPSIS})")
         return
-    elif name == "_class_setstate":  # the data ends in the definition of a class
+    elif name in ("_class_setstate", "_function_setstate"):  # the data ends in the definition of a class or function
         raise EOFError
     yield f"{name}("
     labelled: Iterable[tuple[str, Any]] = (("", each) for each in arguments)

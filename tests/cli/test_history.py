@@ -17,6 +17,7 @@ from rayraft.cli.history import Search, read_history
 from rayraft.cli.log_sources import LogSource, archived_log
 from rayraft.machine.calls import BROADCAST_CALL, REJECTED_CALL, encode_call, encode_fenced, encode_keyed
 from rayraft.machine.objects import UPGRADE_COMMAND
+from rayraft.machine.sharding.routes import MODIFY_COMMAND
 from rayraft.machine.streamed_queries import to_streamed
 from rayraft.machine.timer_calls import FIRE_TIMER_COMMAND
 from rayraft.machine.wire.requests import (
@@ -93,6 +94,7 @@ def local_instance() -> Any:
         (encode_keyed(0, "k", b"", encode_fenced("lock", 1, call("pay", 5))), "pay(5)"),
         (call(BROADCAST_CALL, 3, call("clear")), "clear()"),
         (call(UPGRADE_COMMAND, 2, pickle.dumps(Order), True), "rayraft.upgrade(from version 2)"),
+        (call(MODIFY_COMMAND, "fix", "a", lambda state, rows: None, [1]), "rayraft.modify(fix, [1], key='a')"),
         (call(FIRE_TIMER_COMMAND, 4), "rayraft.after(4)"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",

@@ -150,7 +150,7 @@ def test_planted_bug_ignoring_the_byte_limit_on_the_log_kept_after_compaction_is
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(
-        "rayraft.replica.snapshots.compaction_policy.trailing_entry_count", lambda config, sizes: len(sizes)
+        "rayraft.replica.snapshots.compaction_policy.trailing_entry_count", lambda config, sizes, is_idle: len(sizes)
     )
     with pytest.raises(AssertionError):
         test_replica.check_the_log_behind_a_snapshot_is_bounded_in_bytes()

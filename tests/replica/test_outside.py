@@ -264,7 +264,7 @@ def test_call_that_a_crash_left_unanswered_runs_again_and_is_saved(
     is_deleted: bool, voters: tuple[NodeId, ...], upload: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     group = Agreeing(Importer, voters=voters)
-    monkeypatch.setattr(group.elect().snapshots.compaction, "request_snapshot", lambda: None)
+    monkeypatch.setattr(group.elect().snapshots.compaction, "request_snapshot", lambda is_idle=False: None)
     answers = group.caller.submit(group.elect(), "load", str(upload))
     group.rest(1.0)
     assert not answers
