@@ -39,7 +39,7 @@ COMMANDS_BY_PANEL: Final = {
         "monitoring": ("monitoring", "Write Prometheus alert rules and a Grafana dashboard."),
     },
     common.HELP_PANEL_OPERATIONS: {
-        "start": ("operations", "Resume a stopped group from its data and its stored class."),
+        "start": ("operations", "Resume a stopped group from its data, with its stored class and actor options."),
         "destroy": ("operations", "Stop a group and delete its data on every machine."),
         "replace": ("members", "Replace a node with a new one, or move it to another machine."),
         "remove": ("members", "Remove a node from its group, and keep its data on disk."),
