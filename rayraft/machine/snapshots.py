@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any, BinaryIO
 
 from rayraft.errors import BadConfiguration, ClassNotLoadable, RayraftError, StorageError
+from rayraft.machine.ambient.decimal_context import DECIMAL_KEY, write_decimal_fields
 from rayraft.machine.ambient.settings import SET_UP_MARK
 from rayraft.machine.api.services import WithServices
 from rayraft.machine.api.timers import WithTimers
@@ -86,7 +87,9 @@ class Snapshots:
         try:
             state, class_attributes = object_state(instance.obj), instance.changed_variables()
             variables = instance.class_state.saved_by_key() | instance.global_state.saved_by_key()
-            saved = with_variables(state, class_attributes, variables)
+            decimal_changes = instance.process_settings.decimal.changes()
+            changed = class_attributes | ({DECIMAL_KEY: decimal_changes} if decimal_changes else {})
+            saved = with_variables(state, changed, variables)
             losses = dump(instance.services.wrap_for_snapshot(saved), stream, [instance.obj])
         except OSError, RayraftError, MemoryError:  # caused by the disk or memory, not by the state
             raise
@@ -184,6 +187,7 @@ class Snapshots:
 
     def _load(self, stream: BinaryIO) -> None:
         instance = self._instance
+        instance.process_settings.decimal.reset()
         try:
             with instance.rows.writable():
                 instance.rows.restore(None)
@@ -254,6 +258,7 @@ class Snapshots:
         instance.global_state.restore(attributes)
         instance.replace_object(owner.build(state))
         instance.services.generators.restore(generators)  # ``__setstate__`` may have drawn from them
+        write_decimal_fields(attributes.get(DECIMAL_KEY, {}))
 
 
 def _without_wrappers(saved: Any) -> Any:

@@ -20,6 +20,7 @@ from rayraft.machine.ambient.output import silenced
 from rayraft.machine.ambient.settings import SET_UP_MARK, ProcessSettings, undoing_settings
 from rayraft.machine.objects import ObjectMachine
 from rayraft.testing import Sandbox
+from tests.machine.support import saved
 
 VARIABLE = "TILL_CURRENCY"
 log = logging.getLogger("tests.till")
@@ -42,7 +43,13 @@ class Quiet:
         return str(decimal.Decimal(1) / 3)
 
 
-class Till(Quiet):
+class Adjustable(Quiet):
+    @rayraft.command
+    def round_up_to(self, digits: int) -> None:
+        decimal.setcontext(decimal.Context(prec=digits, rounding=decimal.ROUND_UP))
+
+
+class Till(Adjustable):
     def __init__(self, path: str) -> None:
         super().__init__(path)
         log.setLevel(logging.INFO)
@@ -230,3 +237,35 @@ def test_refusal_of_a_kept_handler_has_a_remedy_that_works(path: Path, monkeypat
         till = sandbox.start(KeepsLogger, args=(str(path),), name="till")
         sandbox.restart("till")
         assert till.count_handlers() == 1
+
+
+@pytest.mark.parametrize("cls", [Adjustable, Till])
+def test_snapshot_has_the_decimal_context_that_commands_have_left(cls: type, path: Path) -> None:
+    def in_new_process(snapshot: bytes | None) -> tuple[str, bytes]:
+        with decimal.localcontext(decimal.Context()):
+            machine = ObjectMachine(cls, (str(path),), blank=snapshot is not None)
+            if snapshot is None:
+                initial, third = saved(machine), machine.instance.obj.third()
+                machine.instance.obj.round_up_to(2)
+                snapshot = saved(machine)
+                machine.restore(io.BytesIO(initial))
+                assert (machine.instance.obj.third(), b"getcontext" in initial) == (third, False)
+            machine.restore(io.BytesIO(snapshot))
+            result = machine.instance.obj.third(), saved(machine)
+            machine.instance.process_settings.undo()
+            return result
+
+    _, snapshot = in_new_process(None)
+    third, snapshot = in_new_process(snapshot)
+    assert third == in_new_process(snapshot)[0] == "0.34"
+
+
+def test_upgrade_keeps_the_decimal_fields_that_commands_have_changed(path: Path) -> None:
+    with Sandbox() as sandbox:
+        till = sandbox.start(Till, args=(str(path),), name="till")
+        till.round_up_to(4)  # the constructor's precision, so only the rounding changes
+        till.cluster.upgrade(Precise)
+        assert till.third() == "0.333334"
+        till.round_up_to(2)
+        sandbox.restart("till")
+        assert till.third() == "0.34"

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from importlib.machinery import ModuleSpec, SourceFileLoader
 from typing import Any, NamedTuple
 
+from rayraft.machine.ambient.decimal_context import DecimalContext, read_decimal_fields
 from rayraft.machine.ambient.output import silenced
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.code.modules import is_installed_file
@@ -21,7 +22,6 @@ from rayraft.machine.wire.requests import SET_UP_RULES
 SET_UP_MARK = b"\x8c\x06set up0"
 
 _LOGGER_DEFAULTS = {"level": logging.NOTSET, "propagate": True, "disabled": False}
-_DECIMAL_FIELDS = "prec", "rounding", "Emin", "Emax", "capitals", "clamp", "traps"
 
 
 class Setting(NamedTuple):
@@ -95,17 +95,19 @@ class ProcessSettings:
     def __init__(self) -> None:
         self.source: tuple[type, int] | None = None  # the class and its version
         self.changes = SettingChanges()
+        self.decimal = DecimalContext()
 
     @contextmanager
     def replacing(self, cls: type, version: int) -> Iterator[None]:
         """Undo the present settings, and adopt those that the block makes."""
         self.undo()
-        with self.changes.observing():
+        with self.decimal.setting_up(), self.changes.observing():
             yield
         self.source = cls, version
 
     def undo(self) -> None:
-        self.changes.undo()
+        with self.decimal.setting_up():
+            self.changes.undo()
         self.source, self.changes = None, SettingChanges()
 
 
@@ -136,9 +138,7 @@ def _loggers() -> list[logging.Logger]:
 
 def _read(handlers: list[logging.Handler]) -> dict[Setting, Any]:
     values: dict[Setting, Any] = {Setting(_set_variable, None, name): text for name, text in os.environ.copy().items()}
-    context = decimal.getcontext().copy()
-    values |= {Setting(_set_decimal, None, name): getattr(context, name) for name in _DECIMAL_FIELDS}
-    values[Setting(_set_decimal, None, "traps")] = dict(context.traps)
+    values |= {Setting(_set_decimal, None, name): value for name, value in read_decimal_fields().items()}
     values[Setting(setattr, logging.root.manager, "disable")] = logging.root.manager.disable
     for logger in _loggers():
         values |= {Setting(setattr, logger, name, new): getattr(logger, name) for name, new in _LOGGER_DEFAULTS.items()}
