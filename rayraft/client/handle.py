@@ -445,6 +445,11 @@ def keyed(handle: Handle, key: IdempotencyKey) -> Handle:
     return handle.options(idempotency_key=cast(str, key))
 
 
+def with_default_options(handle: Handle) -> Handle:
+    """Return a handle for the same group that keeps only the timeout."""
+    return Handle(handle._access, handle._group, handle._timeout_s)
+
+
 def provider_of(handle: Handle | Method | Batch) -> ClientProvider:
     """Return the provider of the client, without connecting. Raise BadCall for a sharded handle, which has several."""
     return handle._access

@@ -5,7 +5,7 @@ from functools import partial
 from types import ModuleType
 from typing import Any
 
-from rayraft.client.handle import Handle, Method
+from rayraft.client.handle import Handle, Method, with_default_options
 from rayraft.client.interception import not_in_workflows
 from rayraft.errors import BadCall
 from rayraft.machine.code.modules import is_user_module
@@ -43,7 +43,7 @@ def modify(handle: Any, function: Callable[..., Any], /, *args: Any, key: str | 
     target = first if key is None else handle
     name = getattr(function, "__qualname__", type(function).__name__)
     try:
-        known = Method(Handle(first._access, first._group, first._timeout_s), LIST_CODE_QUERY, is_command=False)()
+        known = Method(with_default_options(first), LIST_CODE_QUERY, is_command=False)()
         with SENT_BY_VALUE.set(partial(_must_be_sent, function, set(known))):
             return target._method(MODIFY_COMMAND)(name, key, function, *args)
     except BadCall as error:
