@@ -1,5 +1,6 @@
 """Statistics per method: each call counts once, wherever it runs."""
 
+import dataclasses
 import io
 import pickle
 from collections import defaultdict
@@ -10,7 +11,8 @@ import pytest
 import rayraft
 from rayraft.cli.top import render_methods
 from rayraft.machine.api.decorators import command, query
-from rayraft.machine.calls import encode_call, encode_keyed
+from rayraft.machine.calls import decode_msgpack_call, encode_call, encode_keyed, encoded_names, may_call
+from rayraft.machine.pickling.class_prefix import prefix_of
 from rayraft.machine.sharding.routes import MODIFY_COMMAND
 from rayraft.machine.statistics import recorder, timer
 from rayraft.machine.statistics.record import MethodStats
@@ -180,3 +182,19 @@ def test_status_holds_no_class_that_an_older_client_lacks_and_the_state_holds_no
     for replica, stream in zip(group.replicas.values(), streams, strict=True):
         replica.machine.machine.save(stream)
     assert len({stream.getvalue() for stream in streams}) == 1
+
+
+def test_call_that_starts_with_its_script_classes_is_counted_and_compared() -> None:
+    @dataclasses.dataclass
+    class Item:
+        number: int
+
+    encoded = [encode_call("add", (Item(number),), {}) for number in range(6)]
+    assert prefix_of(decode_msgpack_call(encoded[-1])) is not None
+    assert may_call(encoded[-1], encoded_names("add"))
+    group = Group(Shop)
+    group.elect()
+    group.rest()  # until every member has announced its rules
+    send(group, *encoded)
+    assert calls(group) == {"add": (6, 0)}
+    assert group.elect().machine.machine.observer._counts == {"add": 6}

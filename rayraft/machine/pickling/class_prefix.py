@@ -53,8 +53,15 @@ def prefix_of(data: bytes | memoryview, likely: bytes | None = None) -> bytes | 
         return None
     if likely is not None and data.startswith(likely):
         return likely
+    return data[: prefix_length(data)] or None
+
+
+def prefix_length(data: bytes | memoryview) -> int:
+    """Return where the body of a pickle of any size begins, which is 0 without a prefix."""
+    if len(data) <= _HEADER_BYTES or data[: len(_HEADER_START)] != _HEADER_START:
+        return 0
     _, length, after_length, *_ = _NUMBERS.unpack_from(data, _NUMBERS_OFFSET)
-    return data[:length] if after_length == pickle.POP else None
+    return int(length) if after_length == pickle.POP else 0
 
 
 def slots_of_classes(prefix: bytes) -> int:
