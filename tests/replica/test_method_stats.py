@@ -193,7 +193,8 @@ def test_call_that_starts_with_its_script_classes_is_counted_and_compared() -> N
     assert prefix_of(decode_msgpack_call(encoded[-1])) is not None
     assert may_call(encoded[-1], encoded_names("add"))
     group = Group(Shop)
-    group.elect()
+    for replica in (group.elect(), *group.followers()):
+        replica.timing.log_time.start()
     group.rest()  # until every member has announced its rules
     send(group, *encoded)
     assert calls(group) == {"add": (6, 0)}

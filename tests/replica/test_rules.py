@@ -136,3 +136,19 @@ def test_only_the_context_compares_the_rules_of_an_entry() -> None:
     comparison = re.compile(r"APPLY_CONTEXT\.rules (<|>|==|!=)")
     sources = Path(rayraft.__file__).parent.rglob("*.py")
     assert not [path for path in sources if comparison.search(path.read_text())]
+
+
+def test_new_group_logs_its_rules_although_a_voter_is_silent() -> None:
+    group = Group(Shop)
+    leader = group.elect()
+    voters = list(leader.raft.progress)
+    failed, survivor = group.followers()
+    group.kill(failed.raft.id)
+    leader.raft.progress[failed.raft.id].rules = None
+    for replica in (leader, survivor):
+        replica.timing.log_time.start()
+    group.rest(3)
+    assert leader.timing.log_time.shared_rules() == OLDEST_WRITTEN_RULES
+    last_index = leader.raft.log.last
+    group.until(lambda: leader.writes.proposer.log_rules(voters, NEWER_RULES))
+    assert (leader.raft.log.last, leader.machine.sessions.rules) == (last_index + 1, NEWER_RULES)
