@@ -5,6 +5,7 @@ import pickletools
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final
+from uuid import UUID
 
 ELLIPSIS: Final = "…"
 MAX_DEPTH: Final = 20
@@ -237,6 +238,8 @@ def _render_call(call: Outline, depth: int) -> Iterator[str]:
     elif name in ("date", "datetime") and arguments and isinstance(packed := arguments[0], bytes):
         text = f"{packed[0] << 8 | packed[1]:04}-{packed[2] & 127:02}-{packed[3]:02}"
         arguments = [text + (" {:02}:{:02}:{:02}".format(*packed[4:7]) if packed[4:] else ""), *arguments[1:]]
+    elif name == "UUID" and is_kind(state, "dict") and state.items[:1] == ["int"]:
+        arguments, state = [str(UUID(int=state.items[1]))], None
     elif name in ("_frombuffer", "_reconstruct"):  # NumPy
         yield "ndarray" + (f"(shape={preview(arguments[2], 40)})" if len(arguments) == 4 else f"({ELLIPSIS})")
         return

@@ -604,7 +604,8 @@ def wait_for_replies(packets: Collection[Packet], event: str) -> None:
     ``event`` describes what is exiting, for the log. Ctrl-C cancels the wait, and it is not resumed.
     """
     packets = [packet for packet in packets if packet.deadline != ALREADY_REPORTED_DEADLINE]
-    if not packets:
+    if all(packet.node_errors is not None and packet.node_errors.is_gone for packet in packets):
+        report_unanswered(packets, event)
         return
     try:
         _wait_for_packets(packets, time.monotonic() + WARN_AFTER_SECONDS)

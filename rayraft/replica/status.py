@@ -98,6 +98,7 @@ class ReplicaStatus:
     digest_tag: str = ""  # state hashes are comparable only between nodes with the same tag
     warnings: tuple[tuple[str, str], ...] = ()  # the subject and text of each warning that it sends to callers
     reshard: bytes = b""  # on a first shard, its encoded `ReshardRequest`
+    joined_shards: int = 0  # on a first shard, the number of shards in its routing table; 0 if it stores none
     keys: int | None = None  # the number of rows in the attributes that are partitioned by key, if it has any
     writing_queries: tuple[str, ...] = ()  # those that run as commands, because they change the object
     method_stats: dict[str, dict[str, Any]] = field(default_factory=dict, compare=False)  # `StatsRecorder.report`

@@ -178,7 +178,7 @@ def _render_warnings(report: Report) -> Iterator[str]:
     """Yield the warnings for the top. Those about load generators get one sentence, and are listed by section."""
     for line in report.warnings():
         if GENERATOR_WARNING not in line:
-            yield f'<p style="color: #c62828; font-weight: bold">{escape(line)}</p>'
+            yield f'<p style="color: light-dark(#c62828, #ff8a80); font-weight: bold">{escape(line)}</p>'
     limited = [name for name in report.sections if _generator_warnings(report, name)]
     if limited:
         yield f"<p><b>In {escape(', '.join(limited))}</b>, {escape(GENERATOR_ADVICE)}</p>"

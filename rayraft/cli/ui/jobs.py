@@ -23,6 +23,7 @@ GONE: Final = "this job has since been retried or dropped, or has failed again. 
 def failed_job_fields(handle: Handle) -> dict[str, Any]:
     """Return the rows of the failed jobs, and the places that have more of them."""
     listing = handle.sealed_failures("", MAX_FAILED_JOBS + 1, False)
+    listing.pop(RUNS, None)  # runs have their own list, with buttons that say what they do to a run
     rows: list[dict[str, Any]] = []
     omitted = []
     for place, jobs in listing.items():
@@ -35,12 +36,16 @@ def failed_job_fields(handle: Handle) -> dict[str, Any]:
 
 def _row(place: str, key: Any, failure: Failure) -> dict[str, Any]:
     shown = _describe(failure.id, MAX_ID_LENGTH) if type(failure.id) is Pickled else format_job_id(failure.id)
-    return failure._asdict() | {"place": place, "id": _identity(key, failure), "shown": shown}
+    return failure._asdict() | {"place": place, "job": _job(key), "id": _identity(key, failure), "shown": shown}
+
+
+def _job(key: Any) -> str:
+    return digest_of(key).hex()
 
 
 def _identity(key: Any, failure: Failure) -> str:
     """Identify one failure of one job. The key alone could belong to a later job that has reused the ID."""
-    return f"{digest_of(key).hex()}-{failure.at!r}"
+    return f"{_job(key)}-{failure.at!r}"
 
 
 def _describe(value: Any, limit: int) -> str:
@@ -48,8 +53,9 @@ def _describe(value: Any, limit: int) -> str:
 
 
 def _find(handle: Handle, place: str, id: str | None, limit: int, *, values: bool) -> tuple[Any, Failure]:
+    """``id`` is a row's "id" to find that failure, or its "job" to find the job's latest one."""
     for key, *fields in handle.sealed_failures(place, limit, values).get(place, ()):
-        if _identity(key, failure := Failure(*fields)) == id:
+        if id in (_identity(key, failure := Failure(*fields)), _job(key)):
             return key, failure
     raise BadConfiguration(GONE)
 
@@ -63,11 +69,8 @@ def retry_or_drop(handle: Handle, action: JobAction) -> str:
     """Retry or drop the failure that the page has shown, or retry all in a place, and describe the result."""
     place = action.place
     if action.id is None and action.order == "retry":
-        note = ". Those without a worker resume when a client requests their result" if place == RUNS else ""
-        return f"{place}: {handle.retry(place)} retried{note}"
+        return f"{place}: {handle.retry(place)} retried"
     key, failure = _find(handle, place, action.id, NO_LIMIT, values=False)
-    if place == RUNS and action.order == "retry":
-        return retry_run(handle, key)
     if not getattr(handle, action.order)(place, [key]):
         raise BadConfiguration(GONE)
     return f"{place} {_row(place, key, failure)['shown']} {'requeued' if action.order == 'retry' else 'dropped'}"

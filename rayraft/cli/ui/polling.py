@@ -6,7 +6,7 @@ import math
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import asdict
 from functools import cache, partial
@@ -26,7 +26,7 @@ from rayraft.connecting import connect
 from rayraft.coordination.coordinator_check import is_coordinator, is_current_coordinator
 from rayraft.coordination.payloads import read_overview
 from rayraft.errors import BadConfiguration, NoSuchGroup, RayraftError
-from rayraft.machine.coordination.runs import CANCELLED, DONE
+from rayraft.machine.coordination.runs import CANCELLED, DONE, FAILED
 from rayraft.machine.wire.spans import FOLLOWER_SPANS, LEADER_SPANS, LeaderSteps
 from rayraft.ray.admin.actors import call_all
 from rayraft.ray.admin.cluster import Cluster
@@ -34,10 +34,17 @@ from rayraft.ray.admin.events import fetch_events
 from rayraft.ray.admin.group_status import GroupStatus, NodeTraffic
 from rayraft.ray.admin.machine_lookup import locate_group, machines_labelled
 from rayraft.ray.admin.machine_status import NOT_ASKED, GroupOnMachines, SupervisorAnswer
-from rayraft.ray.discovery.names import display_name, find_nodes, list_groups, object_name_of, resolve_group
+from rayraft.ray.discovery.names import (
+    display_name,
+    find_nodes,
+    list_groups,
+    object_name_of,
+    resolve_group,
+    shard_name,
+    shard_number_of,
+)
 from rayraft.ray.reports import sum_method_stats
 from rayraft.ray.spec import NodeReport
-from rayraft.sharding.handle import ShardedHandle
 from rayraft.workflows.flow import Flow
 from rayraft.workflows.flows import STATES, Flows
 
@@ -109,24 +116,26 @@ class ClusterPoller:
 
     def _poll_machines(self) -> None:
         groups = self._groups.copy()
-        located = {name: group.locate() for name, group in groups.items()}
+        located = {name: group.locate() for name, group in groups.items() if not _transition(groups, name)}
         self._machine_fields = machine_fields(located, cache(machines_labelled), time.time())
         for name, group in groups.items():
-            group.has_leaving_machine = bool(self._machine_fields[display_name(groups, name)]["leaving"])
+            group.has_leaving_machine = bool(self._machine_fields.get(display_name(groups, name), {}).get("leaving"))
 
     def _poll_durable_actors(self) -> None:
         groups = self._groups.copy()
-        objects: dict[str, list[GroupStatus]] = {}
+        objects: dict[str, dict[str, GroupStatus]] = {}
         for name, group in groups.items():
-            objects.setdefault(object_name_of(name), []).append(group.status())
+            objects.setdefault(object_name_of(name), {})[display_name(groups, name)] = group.status()
         self._actor_fields = {name: fields for name, fields in self._actor_fields.items() if name in objects}
         for name, statuses in objects.items():
-            if is_available_store(statuses):
+            if is_available_store(statuses.values()):
                 with suppress(RayraftError):  # the page keeps the last listing, with its time
-                    self._actor_fields[name] = _fetch_durable_actors(name)
+                    self._actor_fields[name] = _fetch_durable_actors(statuses)
 
     def state(self) -> dict[str, Any]:
-        groups = with_sharded_objects([group.state() for group in self._groups.copy().values()])
+        pollers = self._groups.copy()
+        states = [group.state() | {"transition": _transition(pollers, name)} for name, group in pollers.items()]
+        groups = with_sharded_objects(states)
         entries = [entry | self._machine_fields.get(entry["name"], {}) for entry in groups]
         entries = [entry | self._actor_fields.get(entry["name"], {}) for entry in entries]
         entries = [entry | {"methods": self._method_rows(entry["name"])} for entry in entries]
@@ -271,11 +280,19 @@ class GroupPoller:
         }
 
 
-def _fetch_durable_actors(store: str) -> dict[str, Any]:
-    handle: Handle = connect(store, timeout=LISTING_TIMEOUT_SECONDS)
-    if not isinstance(handle, ShardedHandle):  # which has no reads that the charts leave out
-        handle = Handle(provider_of(handle), group_of(handle), LISTING_TIMEOUT_SECONDS, MONITORING_READS)
-    actors = actor_rows(handle)
+def _transition(groups: Mapping[str, GroupPoller], name: str) -> str:
+    first = groups.get(resolve_group(groups, shard_name(object_name_of(name), 0)))
+    return first.status().shard_transition(shard_number_of(name)) if first else ""
+
+
+def _fetch_durable_actors(shards: Iterable[str]) -> dict[str, Any]:
+    """Ask each shard by itself, because a sharded handle has no reads that the charts leave out."""
+    rows: dict[str, Any] = {}  # by name, because a reshard briefly keeps an actor in two shards
+    for shard in shards:
+        with connect(shard, timeout=LISTING_TIMEOUT_SECONDS) as handle:
+            reader = Handle(provider_of(handle), group_of(handle), LISTING_TIMEOUT_SECONDS, MONITORING_READS)
+            rows |= {row["actor"]: row for row in actor_rows(reader)}
+    actors = [rows[name] for name in sorted(rows)]
     return {"actors": actors[:MAX_ITEMS_PER_LIST], "actor_count": len(actors), "actors_at": time.time()}
 
 
@@ -314,7 +331,8 @@ def look_up(handle: Handle, query: JobQuery | RunsQuery | StepsQuery) -> dict[st
 
 
 def run_row(name: str, status: dict[str, Any]) -> dict[str, Any]:
-    return RunRow.from_summary(name, status)._asdict() | {"id": json.dumps(name)}
+    row = RunRow.from_summary(name, status)
+    return row._asdict() | {"id": json.dumps(name), "error": status["error"] if row.state == FAILED else ""}
 
 
 def _run_name(id: str) -> str:

@@ -10,9 +10,10 @@ from urllib.parse import parse_qsl
 
 import msgspec
 
-from rayraft.errors import RayraftError
+from rayraft.errors import CommandTimeout, RayraftError
 
 LOOPBACK: Final = "127.0.0.1"
+NO_QUORUM: Final = b"No quorum, or no reply in time; try again. A change that was sent may still take effect"
 RESPONSE_HEADERS: Final = {
     "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; "
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
@@ -78,6 +79,11 @@ ACTIONS: Final = {"/change": JobAction, "/cancel": CancelAction, "/retry": Retry
 QUERIES: Final = {"/job": JobQuery, "/runs": RunsQuery, "/steps": StepsQuery}
 
 
+def _describe_error(error: Exception) -> bytes:
+    """A timeout's own advice is for programs."""
+    return NO_QUORUM if isinstance(error, CommandTimeout) else str(error).encode()
+
+
 class Server(ThreadingHTTPServer):
     """Serves, below `url`, the page and the result of ``state`` at ``state``, and handles `QUERIES` and `ACTIONS`.
 
@@ -129,7 +135,7 @@ class RequestHandler(BaseHTTPRequestHandler):
                 query = msgspec.convert(dict(parse_qsl(parts[2])), QUERIES[parts[0]], strict=False)
                 self._respond(200, "application/json", json.dumps(self.server.answer_query(query)).encode())
             except (msgspec.DecodeError, RayraftError) as error:
-                self._respond(400, "text/plain; charset=utf-8", str(error).encode())
+                self._respond(400, "text/plain; charset=utf-8", _describe_error(error))
         else:
             self._respond(
                 404, "text/plain", b"not found: open the URL that `rayraft ui` printed, with its final slash\n"
@@ -150,7 +156,7 @@ class RequestHandler(BaseHTTPRequestHandler):
                 result = server.apply_action(msgspec.json.decode(self.rfile.read(int(length)), type=ACTIONS[path]))
                 self._respond(200, "text/plain; charset=utf-8", result.encode())
             except (msgspec.DecodeError, RayraftError) as error:
-                self._respond(400, "text/plain; charset=utf-8", str(error).encode())
+                self._respond(400, "text/plain; charset=utf-8", _describe_error(error))
 
     def _path_after_key(self) -> str | None:
         """Return the rest of the path, or None if it does not start with the key."""

@@ -31,15 +31,16 @@ def _aggregate_shards(name: str, parts: Sequence[dict[str, Any]]) -> dict[str, A
     events.sort(key=lambda event: event["time"])
     news = MachineNews()
     events = [event for event in events if news.admits(event["what"], event["of_group"])]
+    serving = [part for part in parts if not part.get("transition")]  # the others hold no keys
     return {
         "name": name,
-        "parts": len(parts),
-        "leader": None if any(part["leader"] is None for part in parts) else "per shard",
+        "parts": len(serving),
+        "leader": None if any(part["leader"] is None for part in serving) else "per shard",
         "nodes": [_shard_row(part) for part in parts],
         "steps": [],
         "troubles": [
             {"nodes": [f"{node} of {part['name']}" for node in trouble["nodes"]], "text": trouble["text"]}
-            for part in parts
+            for part in serving
             for trouble in part["troubles"]
         ],
         "archive": [
@@ -59,10 +60,11 @@ def _shard_row(part: dict[str, Any]) -> dict[str, Any]:
     nodes = part["nodes"]
     running = [node for node in nodes if node["state"] == "running"]
     leader = next((node for node in nodes if node["node"] == part["leader"]), None)
+    state = "running" if nodes and running == nodes else f"{len(running)} of {len(nodes)} nodes running"
     return {
         "node": part["name"],
-        "state": "running" if len(running) == len(nodes) else f"{len(running)} of {len(nodes)} nodes running",
-        "well": all(node["well"] for node in nodes),
+        "state": part.get("transition") or state,
+        "well": bool(part.get("transition") or (nodes and all(node["well"] for node in nodes))),
         "role": "no leader" if leader is None else f"node {leader['node']}",
         "lag": max((node["lag"] or 0 for node in running), default=0),
         "keys": part.get("keys"),

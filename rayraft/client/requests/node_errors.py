@@ -78,6 +78,11 @@ class NodeErrors:
         self.reasons.clear()
 
     @property
+    def is_gone(self) -> bool:
+        """Whether the group was destroyed or replaced, so that it is no use to wait or to try again."""
+        return isinstance(self.shutdown_error, WrongGroup)
+
+    @property
     def cause(self) -> RayraftError | None:
         """The most helpful error. A node's own failure takes precedence over NoQuorum, which is about other nodes."""
         causes = [reason.cause for _, reason in sorted(self.reasons.items()) if reason.cause is not None]
@@ -99,8 +104,7 @@ class NodeErrors:
     def timeout_error(self, message: str, advice: str, *, outcome_known: bool) -> CommandTimeout:
         """Return the error for a caller, with the reasons between ``message`` and ``advice``."""
         why = str(self)
-        is_gone = isinstance(self.shutdown_error, WrongGroup)  # so it is no use to wait or to try again
-        text = why if is_gone else f"{message}{why and ': '}{why}. {advice}"
+        text = why if self.is_gone else f"{message}{why and ': '}{why}. {advice}"
         error = CommandTimeout(text, outcome_known=outcome_known)
         error.__cause__ = self.cause
         return error

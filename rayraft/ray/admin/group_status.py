@@ -211,6 +211,14 @@ class GroupStatus:
             "error": request.error or None,
         }
 
+    def shard_transition(self, number: int) -> str:
+        """On a first shard, say what another shard is doing if it holds no keys because of a reshard."""
+        if self.leader is None or (request := reshard_request(self.reports.values())) is None:
+            return ""
+        if number < (self._replica_reports[self.leader].joined_shards or request.previous):
+            return ""
+        return "starting" if request.is_running and number < request.shards else "shutting down"
+
     def reshard_summary(self) -> list[tuple[str, str]]:
         """Like `archive_summary`, for a reshard that is running or did not finish."""
         if (request := reshard_request(self.reports.values())) is None or request.state == DONE:

@@ -13,7 +13,7 @@ from rayraft.archive.restoring import format_time
 from rayraft.archive.upload.source import ArchiveStatus
 from rayraft.errors import RayraftError
 from rayraft.machine.sharding.reshard_request import ENDINGS, RUNNING, ReshardRequest, decode_request
-from rayraft.raft.types import Configuration
+from rayraft.raft.types import NO_NODE, Configuration
 from rayraft.ray.placement_events import describe_role_changes
 from rayraft.ray.process.loop import RaftLoop
 from rayraft.ray.process.node_disk import NodeDisk
@@ -22,6 +22,7 @@ from rayraft.replica import Replica, ReplicaStatus
 from rayraft.storage.event_log import EventLog
 
 POLL_SECONDS = 1.0
+LEADERLESS_SECONDS = 3.0  # longer than an ordinary election
 LOW_MEMORY_PAUSE_MESSAGE = (
     "has too little free memory to fork, so it pauses for snapshots and digests. See docs/guides/large-state.md"
 )
@@ -56,6 +57,7 @@ class Observer:
         self._status_read_at = 0.0
         self._vitals = Vitals(0, 0, (), well=False)
         self._previous_status: tuple[ReplicaStatus, int] | None = None
+        self._leaderless_since = math.inf  # finite from the loss of a leader until that is recorded or over
 
     def start(self) -> None:
         threading.Thread(target=self._run, name="rayraft-observer", daemon=True).start()
@@ -97,6 +99,7 @@ class Observer:
             changes = describe_archive_changes(None, now[0].archive)
         for what, of_group in changes:
             self._event_log.record(what, of_group=of_group)
+        self._record_lost_quorum(now[0])
         self._previous_status = now
         self._record_role_changes(now[0].configuration)
         if now[0].configuration_committed:
@@ -108,6 +111,15 @@ class Observer:
         self._last_warning = warning
         self._vitals = vitals_of(now[0], well=not warning)
         self._report_vitals(self._vitals)
+
+    def _record_lost_quorum(self, status: ReplicaStatus) -> None:
+        if status.leader != NO_NODE:
+            self._leaderless_since = math.inf
+        elif self._previous_status is not None and self._previous_status[0].leader != NO_NODE:
+            self._leaderless_since = time.monotonic()
+        elif time.monotonic() - self._leaderless_since >= LEADERLESS_SECONDS:
+            self._leaderless_since = math.inf
+            self._event_log.record("has lost its leader, and finds no quorum to elect one")
 
     def _record_role_changes(self, new: Configuration) -> None:
         old, self._configuration = self._configuration, new

@@ -55,7 +55,7 @@ def act(coord: rayraft.Handle, order: Any, row: dict[str, Any]) -> str:
 
 
 def payload(coord: rayraft.Handle, row: dict[str, Any]) -> str:
-    return read_payload(coord, JobQuery("coord", row["place"], row["id"]))["payload"]
+    return read_payload(coord, JobQuery("coord", row["place"], row["job"]))["payload"]
 
 
 def test_job_is_retried_or_dropped_once(coord: rayraft.Handle) -> None:
@@ -108,9 +108,8 @@ def test_payload_is_shown_like_its_repr_up_to_a_limit(coord: rayraft.Handle, val
 
 def test_retry_says_that_a_run_waits_for_a_client_and_spares_a_cancelled_run(coord: rayraft.Handle) -> None:
     failed_run(coord, "a")
-    assert (
-        act(coord, "retry", *failed_job_fields(coord)["failed"]) == "'a' will resume when a client requests its result"
-    )
+    assert failed_job_fields(coord)["failed"] == []
+    assert retry_run(coord, "a") == "'a' will resume when a client requests its result"
     run = failed_run(coord, "b")
     run.terminate()
     for name in ("a", "b", "nobody"):

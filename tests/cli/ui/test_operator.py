@@ -2,6 +2,8 @@
 
 import threading
 from collections.abc import Iterator
+from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -11,7 +13,11 @@ from rayraft.cli.ui import jobs, polling
 from rayraft.cli.ui.server import Server
 from rayraft.cli.ui.shards import with_sharded_objects
 from rayraft.errors import ClientClosed
+from rayraft.machine.sharding.reshard_request import REFUSED, RUNNING, ReshardRequest
+from rayraft.ray.admin.group_status import GroupStatus
+from rayraft.ray.spec import NodeState
 from rayraft.workflows.engine import worker
+from tests.cli.support import replica, report
 from tests.cli.ui.browser import Browser
 from tests.cli.ui.test_jobs import Letter, fail, failed_queue, failed_run
 from tests.cli.ui.test_page import group
@@ -28,6 +34,8 @@ class Backend:
         self.others: list[dict[str, Any]] = [group("kv")]
         self.troubles: list[dict[str, Any]] = []
         self.actions: list[Any] = []
+        self.overrides: dict[str, Any] = {}  # of the coordinator's fields
+        self.elapsed = 0.0  # since the coordinator was read
         self.error: Exception | None = None
         self.responds = threading.Event()
         self.responds.set()
@@ -36,9 +44,11 @@ class Backend:
     def _state(self) -> dict[str, Any]:
         try:
             own = group("coord", troubles=self.troubles, **polling._fetch_coordinator_state(self._coord))
+            own |= self.overrides
         except ClientClosed:
             raise ConnectionError("the test has ended") from None
-        return {"time": own["places_at"], "error": "", "groups": with_sharded_objects([own, *self.others])}
+        now = own["places_at"] + self.elapsed
+        return {"time": now, "error": "", "groups": with_sharded_objects([own, *self.others])}
 
     def _change(self, action: Any) -> str:
         self.actions.append(action)
@@ -207,3 +217,114 @@ def test_sharded_object_shows_its_reshard_its_archive_and_its_shards(backend: Ba
     browser.press("Enter")
     assert (browser.text("h2"), browser.evaluate("location.hash")) == ("wide#1", "#wide%231")
     assert "machine a is lost" in browser.text("main")
+
+
+@pytest.mark.parametrize(
+    ("target", "state", "joined", "expected"),
+    [
+        (3, RUNNING, 0, ("healthy", "starting")),
+        (3, RUNNING, 2, ("healthy", "starting")),
+        (3, RUNNING, 3, ("unavailable", "0 of 0 nodes running")),
+        (2, RUNNING, 3, ("unavailable", "0 of 0 nodes running")),
+        (2, RUNNING, 2, ("healthy", "shutting down")),  # rolled back
+        (3, REFUSED, 2, ("healthy", "shutting down")),
+    ],
+)
+def test_shard_without_a_leader_is_an_outage_only_if_it_holds_keys(
+    backend: Backend, browser: Browser, target: int, state: str, joined: int, expected: tuple[str, str]
+) -> None:
+    request = ReshardRequest(id="r", cluster_id="", shards=target, previous=2, state=state)
+    leader = replace(replica("leader", 9, 9), reshard=request.encode(), joined_shards=joined)
+    first = GroupStatus(
+        {1: replace(report(1, NodeState.RUNNING, None, leader), identity=SimpleNamespace(cluster_id=""))}
+    )
+    shards = [group("wide#0"), group("wide#1"), group("wide#2", leader=None, nodes=[])]
+    backend.others = [shard | {"transition": first.shard_transition(number)} for number, shard in enumerate(shards)]
+    browser.open(backend.server.url + "#wide")
+    health, shard_state = expected
+    assert browser.text("nav [aria-pressed=true]") == f"wide {health}"
+    assert shard_state in browser.text("tbody tr:last-child")
+    assert ("unavailable" in browser.text()) is (health == "unavailable")
+
+
+def test_job_that_keeps_failing_has_one_row_and_a_payload(
+    coord: rayraft.Handle, backend: Backend, browser: Browser
+) -> None:
+    queue = failed_queue(coord, "a")
+    backend.overrides = jobs.failed_job_fields(coord)
+    browser.open(backend.server.url)
+    browser.point_at(*(spot := browser.locate("View", "a")))
+    queue.retry("a")
+    fail(queue, "no ink")
+    browser.click(*spot)
+    browser.wait_for("'letter'", "dialog")
+    backend.overrides = {}
+    browser.wait_for("no ink", "#failed-jobs")
+    assert browser.evaluate("document.querySelectorAll('#failed-jobs tbody tr').length") == 1
+
+
+def test_next_retry_counts_down_while_the_log_stands_still(
+    coord: rayraft.Handle, backend: Backend, browser: Browser
+) -> None:
+    failed_queue(coord, "a")
+    [job] = jobs.failed_job_fields(coord)["failed"]
+    backend.overrides = {"failed": [job | {"backoff": 30.0}], "places_at": 100.0}
+    browser.open(backend.server.url)
+    browser.wait_for("in 30 s", "#failed-jobs")
+    backend.overrides = backend.overrides | {"places_at": 104.0}
+    browser.wait_for("in 26 s", "#failed-jobs")
+    backend.elapsed = 1.0
+    browser.wait_for("in 25 s", "#failed-jobs")
+
+
+FAMILY = "👩\u200d👩\u200d👧"
+
+
+@pytest.mark.parametrize(
+    ("error", "summary"),
+    [
+        (OSError("\x1b[36mray\x1b[0m\r\nmore"), "OSError: ray …"),
+        (OSError("a\tb\u200cc \u202e<b>"), "OSError: a\tb\u200cc \\u202e<b>"),
+        (OSError("x" * 90 + FAMILY * 2), "OSError: " + "x" * 90 + FAMILY + " …"),
+        (ExceptionGroup("both", [KeyError(1), OSError()]), "ExceptionGroup: both (2 sub-exceptions) …"),
+    ],
+    ids=["colors", "joiners", "cut", "group"],
+)
+def test_failed_part_has_a_readable_error_and_is_retried(
+    coord: rayraft.Handle, backend: Backend, browser: Browser, error: Exception, summary: str
+) -> None:
+    parts = rayraft.Progress(coord, "post", items=["ann"], attempts=1)
+    with pytest.raises(type(error)), parts.take():
+        raise error
+    browser.open(backend.server.url)
+    browser.wait_for("ann", "#failed-jobs")
+    assert browser.evaluate("document.querySelector('[data-header=\"last error\"]').textContent") == summary
+    browser.click(*browser.locate("Retry", "ann"))
+    browser.wait_for("ann requeued")
+
+
+def test_timeout_gives_advice_for_an_operator(coord: rayraft.Handle, backend: Backend, browser: Browser) -> None:
+    failed_queue(coord, "a")
+    backend.error = rayraft.CommandTimeout("call result() again", outcome_known=False)
+    browser.open(backend.server.url)
+    browser.click(*browser.locate("Drop", "a"))
+    browser.wait_for("No quorum", "#failed-jobs")
+    assert "result()" not in browser.text()
+
+
+def test_failed_run_is_listed_once_with_its_whole_name(
+    coord: rayraft.Handle, backend: Backend, browser: Browser
+) -> None:
+    failed_run(coord, "invoice-2026-10-customer-00042")
+    browser.open(backend.server.url)
+    lines = "(it => (it.selectNodeContents(document.querySelector('.run-name')), it.getClientRects()))(new Range())"
+    assert browser.evaluate(f"{lines}.length") == 1
+    assert browser.evaluate("[...document.querySelectorAll('.scroll')].every(it => it.scrollWidth <= it.clientWidth)")
+    assert "OSError: no route" in browser.text("#run-list")
+    assert "Failed jobs" not in browser.text()
+
+
+def test_open_tab_learns_of_a_new_key(backend: Backend, browser: Browser) -> None:
+    browser.open(backend.server.url)
+    backend.server.key = "another"
+    browser.wait_for("new key", "#connection")

@@ -194,10 +194,10 @@ def test_fenced_shard_is_flagged_and_its_archive_status_is_html_escaped(body: Ca
 
 def test_durable_actors_are_listed_as_text_with_their_size(body: Callable[..., str]) -> None:
     actors = [
-        {"actor": "<i>buffer", "bytes": 3 << 20, "saved_at": 90.0},
+        {"actor": r"<i>buffer<\/i>", "bytes": 3 << 20, "saved_at": 90.0},
         {"actor": "old", "bytes": 9, "saved_at": None},
     ]
     page = body(group(actors=actors, actor_count=5, actors_at=100.0))
-    assert "&lt;i&gt;buffer" in page
+    assert "&lt;i&gt;buffer&lt;/i&gt;" in page
     assert re.search(r"3(\.0+)? MiB", page)
     assert "3 more" in page

@@ -5,6 +5,7 @@ import datetime
 import enum
 import pickle
 import random
+import uuid
 from collections import OrderedDict
 from decimal import Decimal
 from typing import Any
@@ -48,6 +49,7 @@ def test_preview_of_a_pickled_object_shows_its_class_and_attributes() -> None:
     assert shown(pickle_value(Color.RED)) in ("Color.RED", "Color(1)")
     assert shown(pickle_value(OrderedDict(a=1))) == "OrderedDict({'a': 1})"
     assert shown(pickle_value(datetime.datetime(2026, 1, 2, 3, 4))) == "datetime('2026-01-02 03:04:00')"
+    assert shown(pickle_value(uuid.UUID(int=7))) == repr(uuid.UUID(int=7))
     assert shown(pickle_value(numpy.zeros((2, 3)))) == "ndarray(shape=(2, 3))"
     assert shown(pickle_value(1 << 20_000)) == "<20001 bits>"
     assert shown(b"\x80\x05\x8c\x07missing\x8c\x03run\x93K\x01\x85R.") == "run(1)"
