@@ -24,7 +24,7 @@ from rayraft.util.annotations import signature_of
 
 LONG = 1e6
 # These wait once, or say themselves what the limit counts for.
-BY_THEMSELVES = {"shutdown", "status", "take_snapshot"}
+BY_THEMSELVES = {"method_stats", "shutdown", "status", "take_snapshot"}
 
 
 @pytest.fixture
