@@ -173,6 +173,21 @@ def test_only_a_costly_command_that_is_seen_to_change_nothing_is_a_candidate(ite
     assert len(hints) == len(candidates)
 
 
+def test_modify_is_counted_and_reported_but_is_no_candidate() -> None:
+    group = Group(Shop)
+    for replica in (group.elect(), *group.followers()):
+        replica.timing.log_time.start()
+    group.rest()  # until every member has announced its rules
+    leader = group.elect()
+    leader.machine.observer.sampling_tag = lambda term: leader.machine.digests.tag
+    events: list[str] = []
+    leader.machine.stats.on_slow_call = events.append
+    send(group, encode_call(MODIFY_COMMAND, ("count", None, Shop.count, 0.25), {}))
+    assert calls(group) == {"rayraft.modify": (1, 0)}
+    assert events == ["was held for 250 ms by a call of rayraft.modify()"]
+    assert not stats(group)["rayraft.modify"].is_query_candidate
+
+
 def test_status_holds_no_class_that_an_older_client_lacks_and_the_state_holds_no_statistics() -> None:
     group = Group(Shop)
     send(group, encode_call("add", (1,), {}))
