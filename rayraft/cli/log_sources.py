@@ -53,7 +53,7 @@ def leaders_log(cluster: Cluster) -> LogSource:
         return answer
 
     def entries_from(index: int) -> Iterator[Entry]:
-        while entries := ask("read_log", index, status.commit):
+        while index <= status.commit and (entries := ask("read_log", index, status.commit)):
             yield from entries
             index = entries[-1].index + 1
 
