@@ -13,7 +13,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from rayraft.errors import ClassNotLoadable, QueryAborted, Unreadable
+from rayraft.errors import BadCall, ClassNotLoadable, QueryAborted, Unreadable
 from rayraft.machine.calls import (
     Raised,
     decode_msgpack_call,
@@ -33,7 +33,7 @@ from rayraft.machine.pickling.recursion import with_deep_stack
 from rayraft.machine.pickling.unpickling import loads_result
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.sharding.routes import PEEK_QUERY
-from rayraft.ray.admin.backup_urls import local_backup
+from rayraft.ray.admin.backup_urls import SHARD_BACKUP_NAME, local_backup
 from rayraft.ray.sharding.backups import verify_complete
 from rayraft.storage.backup import open_backup, verify_backup
 from rayraft.storage.snapshot.file_store import FileSnapshotStore
@@ -48,6 +48,12 @@ def read_backup(location: str, function: Callable[[Any], Any] | None) -> Any:
     with SENT_BY_VALUE.set(lambda code: code is function):  # the stored version of its module may lack it
         call = encode_call(PEEK_QUERY, (function,), {})
     with local_backup(location) as path:
+        if path.is_dir() and not any(SHARD_BACKUP_NAME.fullmatch(file.name) for file in path.iterdir()):
+            raise BadCall(
+                f"peek needs a handle or the path of a backup, but {location!r} is a directory without a backup. If "
+                "it is an archive, start a copy with `rayraft restore ARCHIVE --name copy --nodes 1 --data-dir DIR`, "
+                'and peek at rayraft.connect("copy")'
+            )
         files = verify_complete(path) if path.is_dir() else {path: verify_backup(path)}
         results = [_ask_child(file, call) for file in files]
     return results if len(results) > 1 else results[0]

@@ -48,3 +48,9 @@ def test_errors_reach_the_caller(tmp_path: Path) -> None:
     (tmp_path / "cut").write_bytes(UPGRADED.read_bytes()[:-1])
     with pytest.raises(rayraft.DamagedBackup):
         rayraft.peek(tmp_path / "cut")
+
+
+def test_a_directory_without_a_backup_is_not_called_damaged(tmp_path: Path) -> None:
+    (tmp_path / "log").mkdir()
+    with pytest.raises(rayraft.BadCall, match=r"directory without a backup\. If it is an archive, .*rayraft restore"):
+        rayraft.peek(tmp_path)
