@@ -18,6 +18,7 @@ from rayraft.ray.discovery.names import list_groups
 from rayraft.ray.process.metrics import ARCHIVE_GAUGES
 from rayraft.ray.process.observer import describe_archive_changes, vitals_of
 from rayraft.ray.spec import NodeReport, NodeState
+from rayraft.replica.archiving import HELD_MESSAGE
 from rayraft.replica.faults.divergence import Divergence
 from rayraft.util.console import make_console
 from tests.cli.support import FakeCluster, invoke, ledger, no_ray, replica, report
@@ -126,6 +127,15 @@ def test_archive_status_changes_are_described_as_events() -> None:
         ("the archive has a gap: 1970-01-01 00:00:00 UTC to 1970-01-01 00:01:00 UTC cannot be restored", True),
         ("the group was fenced: another cluster has taken over", True),
         (f"stopped archiving to {URL}", True),
+    ]
+
+
+def test_waiting_for_start_to_confirm_the_archive_is_an_event_only_if_it_lasts() -> None:
+    resuming, abandoned = replace(IDLE, error=HELD_MESSAGE, lag=2.0), replace(IDLE, error=HELD_MESSAGE, lag=600.0)
+    states = [IDLE, resuming, IDLE, resuming, abandoned, abandoned, IDLE]
+    assert [event for old, new in pairwise(states) for event, _ in describe_archive_changes(old, new)] == [
+        f"has an archive error: {HELD_MESSAGE}",
+        "can use the archive again",
     ]
 
 

@@ -19,10 +19,12 @@ from rayraft.ray.process.loop import RaftLoop
 from rayraft.ray.process.node_disk import NodeDisk
 from rayraft.ray.spec import Vitals
 from rayraft.replica import Replica, ReplicaStatus
+from rayraft.replica.archiving import HELD_MESSAGE
 from rayraft.storage.event_log import EventLog
 
 POLL_SECONDS = 1.0
 LEADERLESS_SECONDS = 3.0  # longer than an ordinary election
+RESUME_SECONDS = 60.0  # longer than `start` takes to confirm the archive once there is a leader
 LOW_MEMORY_PAUSE_MESSAGE = (
     "has too little free memory to fork, so it pauses for snapshots and digests. See docs/guides/large-state.md"
 )
@@ -177,6 +179,12 @@ def describe_reshard_changes(old: ReshardRequest | None, new: ReshardRequest) ->
         yield f"{new.title} will be retried after an error: {new.error}"
 
 
+def _is_failing(archive: ArchiveStatus) -> bool:
+    """Every resumed group waits for `start` to confirm its archive, which is an error only if it lasts."""
+    is_resuming = archive.error == HELD_MESSAGE and archive.lag < RESUME_SECONDS
+    return bool(archive.error) and not is_resuming
+
+
 def describe_archive_changes(old: ArchiveStatus | None, new: ArchiveStatus | None) -> list[tuple[str, bool]]:
     """Like `describe_changes`. An outage is one event, even if its error message changes with each retry."""
     if new is None:
@@ -188,8 +196,9 @@ def describe_archive_changes(old: ArchiveStatus | None, new: ArchiveStatus | Non
             events.append((f"archiving to {new.url} in epoch {new.epoch}", True))
     if new.fenced:
         return [] if old.fenced else [(f"the group was fenced: {new.fenced}", True)]
-    if bool(new.error) != bool(old.error):
-        events.append((f"has an archive error: {new.error}" if new.error else "can use the archive again", False))
+    if _is_failing(new) != _is_failing(old):
+        event = f"has an archive error: {new.error}" if _is_failing(new) else "can use the archive again"
+        events.append((event, False))
     for start, end in gaps_after(new.gaps, new.archived_until - new.retention):
         if (start, end) not in old.gaps:
             interval = f"{format_time(start)} to {format_time(math.ceil(end))}"
