@@ -89,7 +89,7 @@ class Snapshots:
             variables = instance.class_state.saved_by_key() | instance.global_state.saved_by_key()
             decimal_changes = instance.process_settings.decimal.changes()
             changed = class_attributes | ({DECIMAL_KEY: decimal_changes} if decimal_changes else {})
-            saved = with_variables(state, changed, variables)
+            saved = with_variables(instance.obj, state, changed, variables)
             losses = dump(instance.services.wrap_for_snapshot(saved), stream, [instance.obj])
         except OSError, RayraftError, MemoryError:  # caused by the disk or memory, not by the state
             raise
@@ -108,6 +108,7 @@ class Snapshots:
         instance = self._instance
         instance.class_state.check_iterators()
         instance.global_state.check_iterators()
+        instance.finalizers.check_constructor()
         try:
             with open(os.devnull, "wb") as sink:
                 losses = with_deep_stack(lambda: dump(object_state(instance.obj), sink, [instance.obj]))

@@ -51,7 +51,7 @@ class TimerCalls:
             name, args, kwargs = instance.load_call(decode_msgpack_call(later.call), is_stored=True)
             try:
                 if not self._mover.defers_expiry(name, args):
-                    method = instance.unsaved_items.refusing_rows(self._mover.command(name, None, is_timer=True))
+                    method = instance.refusing_losses(self._mover.command(name, None, is_timer=True))
                     self._run_scheduled(name, partial(method, *args, **kwargs))
             finally:
                 instance.rows.store_open_values()

@@ -5,13 +5,23 @@ ignores them there. What cannot be pickled, such as a connection, belongs to the
 """
 
 import copy
+import inspect
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from functools import partial
 from types import MethodType
 from typing import Any, NamedTuple
 
 from rayraft.machine.code.modules import PACKAGES_OF_HANDLES, Overlay
-from rayraft.machine.code.variables import CODE_TYPES, UNBOUND, Variable, VariableKey, check_iterator, variables_of
+from rayraft.machine.code.variables import (
+    CODE_TYPES,
+    UNBOUND,
+    Variable,
+    VariableKey,
+    check_iterator,
+    inputs_of,
+    variables_of,
+)
 from rayraft.machine.hashing.content import content_digest
 from rayraft.machine.pickling.by_value import pickle_with_visitor
 from rayraft.machine.pickling.fidelity.constants import constants_of, is_sentinel
@@ -19,6 +29,7 @@ from rayraft.machine.pickling.fidelity.weak import reduce_weak
 from rayraft.machine.pickling.locks import is_lock_class
 
 _MAX_COPY_BYTES = 1 << 20  # a copy of the first value is kept in memory up to this pickled size
+_VARYING_NAMES = frozenset({"random", "secrets", "uuid1", "uuid4", "uuid7", "time", "now", "today"})
 
 
 class FirstValue(NamedTuple):
@@ -48,6 +59,26 @@ class GlobalState:
             if variable.identity not in first_values:
                 first_values[variable.identity] = self._record(variable)
             self.first_values[key] = first_values[variable.identity]
+        for watch in (each.holder for each in self.variables() if each.is_cache):
+            identities, names = inputs_of(watch, cls, overlay)
+            inputs = [each for each in self.first_values.values() if each.variable.identity in identities]
+            inputs += [each for each in self.first_values.values() if each.variable.name in names]  # as in ``cls.x``
+            attributes = {name for name in dir(cls) if not hasattr(inspect.getattr_static(cls, name), "__get__")}
+            may_vary = not names.isdisjoint(_VARYING_NAMES | attributes - {*dir(object)})
+            watch.has_changed_inputs = (lambda: True) if may_vary else partial(self._is_any_changed, inputs)
+            watch.can_save = self.can_save
+
+    def _is_any_changed(self, inputs: list[FirstValue]) -> bool:
+        return any(
+            first.variable.holder.changed_results()  # `read` would recurse between two caches
+            if first.variable.is_cache
+            else self._is_changed(first, self._read(first.variable))
+            for first in inputs
+        )
+
+    def can_save(self, value: Any) -> bool:
+        """Return whether a value can be saved as a part of the object."""
+        return self._pickled_size(value, allows_owner=True) is not None
 
     def _record(self, variable: Variable) -> FirstValue:
         value = self._read(variable)
@@ -64,7 +95,7 @@ class GlobalState:
         value = variable.read()
         if not (variable.is_attributes or variable.is_cache):
             return value
-        sizes = {name: self._pickled_size(part, allows_owner=variable.is_hidden) for name, part in value.items()}
+        sizes = {item[0]: self._pickled_size(item, allows_owner=variable.is_hidden) for item in value.items()}
         is_code = {name for name, part in value.items() if variable.is_hidden and isinstance(part, CODE_TYPES)}
         return {name: part for name, part in value.items() if sizes[name] is not None and name not in is_code}
 
@@ -111,8 +142,8 @@ class GlobalState:
         return [first.variable for first in self.first_values.values()]
 
     def saved_variables(self) -> list[Variable]:
-        """Return those whose first values can be saved, which an atomic command rolls back."""
-        return [*self.saved_by_key().values()]
+        """Return those that an atomic command rolls back. Caches come first, while their inputs still show changes."""
+        return sorted(self.saved_by_key().values(), key=lambda variable: not variable.is_cache)
 
     def saved_by_key(self) -> dict[VariableKey, Variable]:
         return {key: first.variable for key, first in self.first_values.items() if first.digest is not None}
@@ -140,7 +171,7 @@ class GlobalState:
 
     def _reset(self, keys: Iterable[VariableKey]) -> None:
         copies: dict[int, Any] = {}  # by the ID of a first value, which several modules may have imported
-        for key in keys:
+        for key in sorted(keys, key=lambda key: not self.first_values[key].variable.is_cache):
             first = self.first_values[key]
             if first.value is UNBOUND:
                 first.variable.unbind()

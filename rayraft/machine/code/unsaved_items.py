@@ -42,7 +42,7 @@ class UnsavedItems:
             identity = variable.identity
             if identity not in _first_digests_in_process:
                 _first_digests_in_process[identity] = variable, self._digest(variable.read())
-            if variable.name not in rebuilt and not variable.is_cache:
+            if variable.name not in rebuilt and not variable.is_view:
                 self._first.append(_first_digests_in_process[identity])
 
     def _digest(self, container: Any) -> bytes | None:

@@ -1,16 +1,20 @@
 """List the variables outside an object that its commands can reach: globals, closures and other classes' attributes.
 
-The *hidden* ones have no name of their own: default arguments, and what descriptors and cached functions hold.
+The *hidden* ones have no name of their own: default arguments, and what descriptors, context variables, and cached
+and generic functions hold.
 Names in the code only say where to look. Whether a variable has changed is observed
 (`rayraft.machine.code.global_state`).
 """
 
 import dis
+import gc
 import re
+import weakref
 from collections.abc import Callable, Iterable, Iterator, MutableMapping, MutableSequence
 from contextlib import suppress
+from contextvars import ContextVar
 from enum import Enum
-from functools import partial
+from functools import partial, singledispatch, singledispatchmethod
 from itertools import islice
 from types import CellType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
@@ -37,6 +41,7 @@ MAX_SEARCHED_ITEMS = 1_000  # of a container, which may be a table of functions
 _LOOKUPS_BY_STRING = frozenset({"getattr", "attrgetter", "methodcaller", "vars"})
 _ALL_ATTRIBUTES = "__dict__"
 _CONTAINERS = MutableMapping, MutableSequence, set
+_GENERIC_CODE = singledispatch(len).__code__  # type: ignore[attr-defined]
 # The cell in which the constructor of a dataclass keeps a default factory. The group is its name before Python 3.12.
 _DATACLASS_DEFAULT = re.compile(r"^__dataclass(_dflt_\w+)__$")
 
@@ -57,15 +62,31 @@ class _Default(NamedTuple):
         self.function.__kwdefaults__ = dict(islice(defaults.items(), len(positional), None))
 
 
+class _Registry(NamedTuple):
+    """The implementations that have been added to a `functools.singledispatch` function since its import."""
+
+    function: Any
+    first: dict[type, Any]
+
+    def read(self) -> dict[type, Any]:
+        return {cls: each for cls, each in self.function.registry.items() if each is not self.first.get(cls)}
+
+    def write(self, added: dict[type, Any]) -> None:
+        (registry,) = gc.get_referents(self.function.registry)  # no public method removes an implementation
+        registry.clear()
+        for cls, implementation in (self.first | added).items():
+            self.function.register(cls, implementation)
+
+
 class Variable(NamedTuple):
-    holder: Any  # a namespace, a class, a function, a cell, an instance, a `_Default` or a `CacheWatch`
+    holder: Any  # a namespace, class, function, cell, instance or context variable, or what has `read` and `write`
     name: str
     is_hidden: bool = False
 
     @property
     def identity(self) -> tuple[int, str]:
         """What tells this variable from the others in the process."""
-        if type(self.holder) is _Default:
+        if type(self.holder) in (_Default, _Registry):
             return id(self.holder.function), f"{self.name}="
         return id(self.holder), self.name
 
@@ -75,8 +96,12 @@ class Variable(NamedTuple):
         return not (self.is_hidden and APPLY_CONTEXT.predates(HIDDEN_VARIABLE_RULES))
 
     def read(self) -> Any:
-        if type(self.holder) in (_Default, CacheWatch):
+        if type(self.holder) in (_Default, _Registry, CacheWatch):
             return self.holder.read()
+        if type(self.holder) is ContextVar:
+            with suppress(LookupError):
+                return self.holder.get()
+            return UNBOUND
         if type(self.holder) is CellType:
             with suppress(ValueError):
                 return self.holder.cell_contents
@@ -87,8 +112,10 @@ class Variable(NamedTuple):
         return namespace if self.is_attributes else namespace.get(self.name, UNBOUND)
 
     def write(self, value: Any) -> None:
-        if type(self.holder) in (_Default, CacheWatch):
+        if type(self.holder) in (_Default, _Registry, CacheWatch):
             self.holder.write(value)
+        elif type(self.holder) is ContextVar:
+            self.holder.set(value)
         elif type(self.holder) is CellType:
             self.holder.cell_contents = value
         elif type(self.holder) is dict:
@@ -105,6 +132,11 @@ class Variable(NamedTuple):
     @property
     def is_cache(self) -> bool:
         return type(self.holder) is CacheWatch
+
+    @property
+    def is_view(self) -> bool:
+        """Whether each `read` builds a new container."""
+        return type(self.holder) in (_Registry, CacheWatch)
 
     @property
     def is_attributes(self) -> bool:
@@ -136,6 +168,14 @@ def names_used_by(cls: type, overlay: Overlay | None, *methods: str) -> set[str]
     search.mentioned = {*methods}
     search.run()
     return search.mentioned
+
+
+def inputs_of(watch: CacheWatch, cls: type, overlay: Overlay | None) -> tuple[set[tuple[int, str]], set[str]]:
+    """Return the identities of the variables that a cached function can reach, and the names that its code uses."""
+    search = _Search(cls, overlay, includes_queries=False)
+    search.mentioned = set()
+    search._follow(watch.function, "")
+    return {each.identity for each in search.run_with_hidden().values()}, search.mentioned
 
 
 def one_per_attribute(variables: Iterable[Variable]) -> Iterator[Variable]:
@@ -241,6 +281,11 @@ class _Search:
             variable = Variable(CacheWatch.of(member, self._is_users), f"{member.__name__}()")
             self._add_hidden((self._function_scope(member), "cache"), variable)
 
+    def _search_generic(self, function: Any) -> None:
+        registry = _Registry(function, dict(function.registry))
+        self._add_hidden((self._function_scope(function), "registry"), Variable(registry, "registry"))
+        self._hidden.extend(partial(self._follow, each, "") for each in registry.first.values())
+
     def _add_hidden(self, key: VariableKey, variable: Variable) -> None:
         self._hidden.append(lambda: self.variables.update({key: variable}))
 
@@ -255,6 +300,12 @@ class _Search:
         kind: type = type(value)
         if kind is FunctionType:
             self._search_function(value, path)
+        elif kind is ContextVar:
+            self._add_hidden((f"context {path}", value.name), Variable(value, value.name))
+        elif kind is singledispatchmethod:
+            self._hidden.append(partial(self._follow, value.dispatcher, ""))
+        elif value is weakref.finalize:  # under any name
+            self.mentioned.add("finalize")
         elif issubclass(kind, ModuleType):
             if self._is_users(value.__name__):
                 self._modules.append(value)
@@ -292,6 +343,8 @@ class _Search:
     def _search_function(self, function: FunctionType, path: str) -> None:
         for wrapped in underlying_functions(function):
             self._follow(wrapped, "")
+        if function.__code__ is _GENERIC_CODE and self._is_users(function.__module__):
+            self._search_generic(function)
         namespace = function.__globals__
         if not self._is_users(namespace.get("__name__")):
             return

@@ -5,15 +5,16 @@ from typing import Any
 
 import pytest
 
-from rayraft.errors import BadCall
+from rayraft.errors import BadCall, BadConfiguration
 from rayraft.machine.api.context import APPLY_CONTEXT
+from rayraft.machine.sharding.attributes.initial import global_digests
 from rayraft.machine.snapshots import StateNotPreserved
 from rayraft.machine.wire.requests import HIDDEN_VARIABLE_RULES
 from rayraft.testing import Sandbox
 from tests.machine.code.test_compatibility import Deployment, forget_modules, group  # noqa: F401
 from tests.machine.support import run, saved
 
-IMPORTS = "import datetime, functools, itertools, sqlite3, weakref\nclass Box:\n    count = 0\n"
+IMPORTS = "import contextvars, datetime, functools, itertools, sqlite3, weakref\nclass Box:\n    count = 0\n"
 STORE = """
 class Store:
     {member}
@@ -48,7 +49,32 @@ PROGRAMS = {
     }
     for kind, value in MARKS.items()
 }
+IDS = "ids = itertools.count(1)\nturns = itertools.cycle('aabacbdab')\n"
 PROGRAMS |= {
+    f"IDs in {cache}": {
+        "top": IDS + f"@functools.{cache}\ndef id_for(name, kind=0): return next(ids)",
+        "step": "return id_for(next(turns)), id_for(next(turns)), id_for(1, kind=2), id_for('a')",
+    }
+    for cache in ("cache", "lru_cache(3)", "lru_cache(3, typed=True)")
+}
+PROGRAMS |= {
+    "IDs in a recursive cache": {
+        "top": IDS + "@functools.cache\ndef id_for(path): return path and (id_for(path[1:]), next(ids))",
+        "step": "return id_for(next(turns) + 'b')",
+    },
+    "context variable": {
+        "top": "USER = contextvars.ContextVar('user', default=0)",
+        "step": "USER.set(USER.get() + 1); return USER.get()",
+    },
+    "generic function": {
+        "top": "@functools.singledispatch\ndef show(x): return 'any'",
+        "step": "shown = show(1), show(''); show.register(int, lambda x: 'int'); return shown",
+    },
+    "reference with a callback": {
+        "member": "def gone(self, ref): self.count += 1",
+        "init": "self.count = 0; self.refs = []",
+        "step": "self.box = Box(); self.refs.append(weakref.ref(self.box, self.gone)); return self.count",
+    },
     "cache": {"top": "@functools.cache\ndef get(name): return Box()", "step": BUMP.format("get('a')")},
     "bounded cache": {
         "top": "@functools.lru_cache(2)\ndef get(name): return Box()",
@@ -88,6 +114,20 @@ SHARED = {
         "step": "get().count += 1; return self.box.count",
     },
     "cached method": {"member": "@functools.cache\n    def get(self): return Box()", "step": BUMP.format("self.get()")},
+    "outdated cached method": {
+        "member": "@functools.lru_cache(2)\n    def quote(self, n): return n * self.rate",
+        "init": "self.rate = 1",
+        "step": "self.rate += 1; return self.quote(self.rate), self.quote(2)",
+    },
+    "IDs from a class attribute": {
+        "top": "@functools.cache\ndef id_for(name): Store.last += 1; return Store.last",
+        "member": "last = 0",
+        "step": "return id_for('a')",
+    },
+    "context variable without a default": {
+        "member": "USER = contextvars.ContextVar('user')",
+        "step": "self.USER.set(self.USER.get(0) + 1); return self.USER.get()",
+    },
     "descriptor by instance": {
         "top": "class Field:\n    def __init__(self): self.data = weakref.WeakKeyDictionary()\n"
         "    def __get__(self, obj, cls): return self if obj is None else self.data.setdefault(obj, Box())",
@@ -167,7 +207,7 @@ def test_older_entry_does_not_roll_back_a_default(shop: Deployment, monkeypatch:
 
 
 def test_pure_cache_and_uncompared_constant_are_not_saved(shop: Deployment) -> None:
-    top = "KEY = 'secret'\n@functools.cache\ndef table(): return ['row']\n"
+    top = "KEY = 'secret'\n@functools.cache\ndef table(): return ['row' * len(KEY)]\n"
     top += "@functools.cache\ndef depth(n): return n and depth(n - 1) + 1"
     start(shop, top=top, step="return len(KEY), len(table()), depth(400)")
     assert call(shop) == (6, 1, 400)
@@ -183,6 +223,42 @@ def test_edited_constant_leaves_the_stored_value(shop: Deployment) -> None:
     shop.run_script("from shop_models import Store", shop_models="MARK = 'new mark'" + STORE.format(**program))
     shop.upgrade()
     assert call(shop) == (False, "old mark")
+
+
+def test_pure_caches_do_not_count_as_changes_of_a_shard(shop: Deployment) -> None:
+    top = "@functools.cache\ndef hours(n): return [datetime.time(n).hour]"
+    start(shop, top=top, member="@functools.cache\n    def table(self): return [1]", step="hours(1), self.table()")
+    for _ in range(2):
+        call(shop)
+        assert global_digests(shop.machine.instance) == {}
+        restart(shop)
+
+
+FINALIZE = "self.box = Box(); weakref.finalize(self.box, {}, 1)"
+
+
+@pytest.mark.parametrize("callback", ["self.closed.append", "lambda n: self.closed.append(n)"])
+def test_finalizer_that_changes_the_state_is_refused(shop: Deployment, callback: str) -> None:
+    start(shop, init="self.closed = []", step=FINALIZE.format(callback))
+    for _ in range(2):
+        with pytest.raises(BadCall, match=r"weakref\.finalize.*weakref\.ref"):
+            call(shop)
+    assert shop.machine.instance.obj.closed == []
+
+
+def test_finalizer_from_a_constructor_is_refused(shop: Deployment) -> None:
+    start(shop, init="self.closed = []; " + FINALIZE.format("self.closed.append"), step="pass")
+    with shop.on_node(), pytest.raises(BadConfiguration, match=r"weakref\.finalize"):
+        shop.machine.snapshots.check_picklable()
+
+
+@pytest.mark.parametrize(
+    "step",
+    [FINALIZE.format("abs") + "; return []", "weakref.finalize(Box(), self.closed.append, 1); return self.closed"],
+)
+def test_finalizer_that_loses_nothing_is_allowed(shop: Deployment, step: str) -> None:
+    plain = start(shop, init="self.closed = []", step=step)
+    assert call(shop) == plain.step()
 
 
 CONNECT = "def connect():\n    db = sqlite3.connect(':memory:'); db.execute('create table t (x)'); return db\n"

@@ -55,8 +55,11 @@ def class_values(instance: Instance) -> dict[str, Any]:
 
 
 def global_digests(instance: Instance) -> dict[VariableKey, bytes]:
-    """Hash the globals that the constructor or commands have changed."""
-    return {key: content_digest(value) for key, value in instance.global_state.changed_values().items()}
+    """Hash the globals that the constructor or commands have changed. A cache may be saved although it is pure."""
+    state = instance.global_state
+    caches = {key: each.holder for key, each in state.saved_by_key().items() if each.is_cache}
+    skipped = {key for key, watch in caches.items() if watch.has_changed_inputs()}
+    return {key: content_digest(value) for key, value in state.changed_values().items() if key not in skipped}
 
 
 @contextmanager
