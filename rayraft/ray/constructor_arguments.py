@@ -9,7 +9,7 @@ from typing import Any
 
 from rayraft.errors import BadConfiguration
 from rayraft.machine.pickling.by_value import pickle_with_visitor
-from rayraft.machine.pickling.unpicklable import is_picklable, unpicklable_member
+from rayraft.machine.pickling.unpicklable import MODULE_ADVICE, is_picklable, unpicklable_member
 
 
 def resolve_references(
@@ -48,10 +48,11 @@ def pickle_initial_class(cls: type, args: Sequence[Any], kwargs: Mapping[str, An
     except Exception as error:
         parts = {"args": args, "kwargs": kwargs}
         at_fault = (name for name in parts if not is_picklable(parts[name]))
-        what = next(at_fault, "") or unpicklable_member(cls) or f"{cls.__name__} or something it references"
+        arguments = next(at_fault, "")
+        what = arguments or unpicklable_member(cls) or f"{cls.__name__} or something it references"
+        remedy = "create unpicklable objects in __init__, which runs on the nodes" if arguments else MODULE_ADVICE
         raise BadConfiguration(
-            f"{what} cannot be pickled, so it cannot be sent to the nodes ({error}): create unpicklable objects in "
-            "__init__, which runs on the nodes"
+            f"{what} cannot be pickled, so it cannot be sent to the nodes ({error}): {remedy}"
         ) from error
     return data
 

@@ -21,6 +21,10 @@ _GENERAL_ADVICE = (
     "in-memory SQLite database, save db.serialize(), and pass that to deserialize() of a new connection. Whatever "
     "__getstate__ does not save is lost in a restart"
 )
+MODULE_ADVICE = (
+    "a class in a script or a function is pickled with everything that it uses. Move that value, or the class or "
+    "function that holds it, into a module, and import it from there"
+)
 _HANDLER_ADVICE = (
     "A handler belongs to a process, so keep it in a local variable of __init__, and add it to a logger there. Every "
     "node then gets its own. The object may keep that logger, and find the handler in logger.handlers"
@@ -33,7 +37,7 @@ type _NamedChildValues = Sequence[tuple[Any, Any]]  # (name, value) pairs
 
 
 def _type_name(value: Any) -> str:
-    return f"{type(value).__module__}.{type(value).__qualname__}"
+    return "class" if isinstance(value, type) else f"{type(value).__module__}.{type(value).__qualname__}"
 
 
 def is_picklable(value: Any, owner: type | None = None, holders: Sequence[Any] = ()) -> bool:
@@ -66,11 +70,12 @@ def unpicklable_member(cls: type) -> str:
         for name, member in members
         for function in underlying_functions(member)
         for each, value in (used_globals(function) | closure_values(function)).items()
-        if not isinstance(value, type) and not is_picklable(value)
+        if all(value is not base for base in bases) and not is_picklable(value)
     ]
     plain = [(name, value) for name, value in members if not any(underlying_functions(value))]
     # Plain members come first, since any unpicklable one also breaks every function that refers to the class.
-    return next((f"{name}, a {_type_name(value)}" for name, value in (*plain, *used)), members[0][0] if members else "")
+    culprits = (*plain, *sorted(used, key=lambda pair: isinstance(pair[1], type)))
+    return next((f"{name}, a {_type_name(value)}" for name, value in culprits), members[0][0] if members else "")
 
 
 def explain_pickle_error(obj: Any, error: Exception) -> str:

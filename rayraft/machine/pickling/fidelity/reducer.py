@@ -2,7 +2,7 @@
 
 import gc
 import io
-from collections import OrderedDict
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Sequence
 from operator import getitem
 from types import FunctionType, MappingProxyType, MethodType
@@ -14,7 +14,13 @@ from rayraft.machine.pickling.fidelity.arrays import ArrayReducer
 from rayraft.machine.pickling.fidelity.constants import compared_constants, constants_in_use, constants_of, is_sentinel
 from rayraft.machine.pickling.fidelity.identity import reduce_constant, reduce_method, reduce_owner, reduce_sentinel
 from rayraft.machine.pickling.fidelity.losses import HELD_LOCK, MEMORY_VIEW, Losses, constant_identity
-from rayraft.machine.pickling.fidelity.subclasses import PICKLING_HOOKS, builtin_base, overrides, subclass_reducer
+from rayraft.machine.pickling.fidelity.subclasses import (
+    PICKLING_HOOKS,
+    builtin_base,
+    overrides,
+    reduce_defaultdict,
+    subclass_reducer,
+)
 from rayraft.machine.pickling.fidelity.survey import Survey, Traversal, is_pandas_class, is_subclass
 from rayraft.machine.pickling.fidelity.tensors import TensorReducer
 from rayraft.machine.pickling.fidelity.weak import is_weak_class, reduce_weak
@@ -117,6 +123,8 @@ def _reducer_chooser(owners: Sequence[Any], traverse: Traversal, losses: Losses)
             return lambda method: reduce_method(method) if id(method.__self__) in owner_ids else NotImplemented
         if id(kind) in _DICT_VIEWS or kind is MappingProxyType:
             return _reduce_dict_view
+        if kind is defaultdict:
+            return reduce_defaultdict
         if kind is memoryview:
             return reduce_memoryview
         if APPLY_CONTEXT.predates(SHARED_REDUCER_RULES) and builtin_base(kind):

@@ -133,6 +133,8 @@ def _reduce_exception(base: Any, error: BaseException) -> tuple[Any, ...]:
 
 def _reduce_counter(base: Any, report_loss: Report, container: Any) -> Any:
     """Pickle omits these attributes, so they may be things that only the constructor can create, such as locks."""
+    if _is_own_factory(container):
+        return reduce_defaultdict(container)
     attributes = getattr(container, "__dict__", {}) | _slots(container)
     if not all(map(_is_plain_data, attributes.values())):
         if _constructor_restores(container, attributes):
@@ -143,6 +145,15 @@ def _reduce_counter(base: Any, report_loss: Report, container: Any) -> Any:
     if attributes or (type(container) is not base and overrides(type(container), "__init__")):
         return _reduce_container(base, container)
     return NotImplemented
+
+
+def reduce_defaultdict(container: Any) -> Any:
+    """Pickle saves the factory first, which never ends if that is a method of the dict, such as its ``__len__``."""
+    return _reduce_container(defaultdict, container) if _is_own_factory(container) else NotImplemented
+
+
+def _is_own_factory(container: Any) -> bool:
+    return isinstance(container, defaultdict) and getattr(container.default_factory, "__self__", None) is container
 
 
 def _constructor_restores(container: Any, attributes: dict[str, Any]) -> bool:
