@@ -2,9 +2,10 @@
 
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from importlib import import_module
 from types import ModuleType
-from typing import Any
+from typing import Any, BinaryIO
 
 from rayraft.machine.code.classes import LoadedClass, local_classes, sources_to_store
 from rayraft.machine.code.former_names import ModuleAndName
@@ -12,6 +13,7 @@ from rayraft.machine.code.modules import Overlay, Sources, is_trusted
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.pickling.bytecode import stored_programs
 from rayraft.machine.pickling.unpickling import ShippedClasses
+from rayraft.testing.links import Links
 
 
 class OwnModules(Overlay):
@@ -44,8 +46,15 @@ class SandboxMachine(ObjectMachine):
             self.on_query(packet)
         return results
 
+    def save(self, stream: BinaryIO) -> None:
+        links = self.instance.global_state
+        with links.saving() if isinstance(links, Links) else nullcontext():
+            super().save(stream)
+
     def _bind_class(self) -> None:
         super()._bind_class()
+        if not self.instance.is_built_in:
+            self.instance.global_state = Links(self.instance)
         overlay = self.instance.loaded_class.names.overlay
         if overlay is not None and isinstance(Overlay.current, OwnModules):
             overlay.install()

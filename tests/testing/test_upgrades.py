@@ -280,3 +280,14 @@ def test_a_built_in_class_can_be_upgraded_to_a_subclass(sandbox: Sandbox) -> Non
 
 def test_a_report_escapes_what_a_terminal_would_act_on() -> None:
     assert str(UpgradeReport(diff="+# \x1b[2J")) == "\n+# \\x1b[2J"
+
+
+def test_weak_dictionary_that_holds_the_object_does_not_prevent_an_upgrade(sandbox: Sandbox, release: Any) -> None:
+    def with_table(source: str) -> str:
+        source = source.replace("self.items = []", "self.items = []; TABLE[self] = 1")
+        return f"import weakref\nTABLE = weakref.WeakKeyDictionary()\n{source}"
+
+    shop = sandbox.start(release(with_table(SHOP), MODELS), args=["EUR"])
+    shop.add("tea")
+    shop.cluster.upgrade(release(with_table(NEW_SHOP), MODELS))
+    assert shop.first().name == "tea"
