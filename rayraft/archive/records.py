@@ -13,11 +13,11 @@ starts with a `RecordHeader` that describes the whole archive up to that record,
 import enum
 import re
 import struct
-import zlib
 from collections.abc import Sequence
 from typing import NamedTuple
 
 import msgspec
+from zlib_ng.zlib_ng import crc32
 
 from rayraft.errors import DamagedArchive
 from rayraft.raft.types import Entry, EntryKind, SnapshotMeta
@@ -173,7 +173,7 @@ def snapshot_index(name: str) -> int | None:
 
 
 def command_identity(entry: Entry) -> tuple[int, int]:
-    return entry.index, zlib.crc32(entry.data)
+    return entry.index, crc32(entry.data)
 
 
 def last_command_of(entries: Sequence[Entry]) -> tuple[int, int] | None:
@@ -182,23 +182,23 @@ def last_command_of(entries: Sequence[Entry]) -> tuple[int, int] | None:
 
 def add_checksum(name: str, *pieces: bytes) -> bytes:
     """Return the object to store under ``name``."""
-    crc = zlib.crc32(name.encode())
+    crc = crc32(name.encode())
     for piece in pieces:
-        crc = zlib.crc32(piece, crc)
+        crc = crc32(piece, crc)
     return b"".join((*pieces, crc.to_bytes(_CRC_BYTES, "big")))
 
 
 def verify_checksum(url: str, name: str, data: bytes) -> memoryview:
     """Return an object's content. Raises DamagedArchive."""
     content = memoryview(data)[:-_CRC_BYTES]
-    if zlib.crc32(content, zlib.crc32(name.encode())).to_bytes(_CRC_BYTES, "big") != data[-_CRC_BYTES:]:
+    if crc32(content, crc32(name.encode())).to_bytes(_CRC_BYTES, "big") != data[-_CRC_BYTES:]:
         raise damaged_error(url, name, "fails its checksum")
     return content
 
 
 def encode_record(header: RecordHeader, entries: Sequence[Entry] = ()) -> bytes:
     name, encoded = record_name(header.number), msgspec.json.encode(header)
-    prefix = _PREFIX.pack(_MAGIC, len(encoded), zlib.crc32(encoded, zlib.crc32(name.encode())))
+    prefix = _PREFIX.pack(_MAGIC, len(encoded), crc32(encoded, crc32(name.encode())))
     return add_checksum(name, prefix, encoded, msgspec.msgpack.encode(entries))
 
 
@@ -210,7 +210,7 @@ def decode_header(url: str, name: str, data: bytes) -> RecordHeader:
     if magic != _MAGIC:
         raise damaged_error(url, name, "is damaged, or has a format that this version of rayraft does not support")
     encoded = data[_PREFIX.size : _PREFIX.size + length]
-    if zlib.crc32(encoded, zlib.crc32(name.encode())) != crc:
+    if crc32(encoded, crc32(name.encode())) != crc:
         raise damaged_error(url, name, "fails its checksum")
     return msgspec.json.decode(encoded, type=RecordHeader)
 
