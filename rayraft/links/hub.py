@@ -62,7 +62,7 @@ def listen(host: str, ports: range = range(1)) -> socket.socket:
 class Connection:
     """One connection of a hub. Only the hub's thread may use it."""
 
-    __slots__ = ("_hub", "closed", "node", "peer", "reader", "sock", "version", "writer")
+    __slots__ = ("_hub", "caller", "closed", "node", "peer", "reader", "sock", "version", "writer")
 
     def __init__(self, hub: Hub, sock: AnySocket, node: int, version: int) -> None:
         self._hub = hub
@@ -71,6 +71,7 @@ class Connection:
         self.writer = FrameWriter(sock)
         self.node = node  # 0 for a client
         self.peer: Any = None  # per-node state, owned by the hub's user
+        self.caller: object = object()  # stands for a client, until the hub's user knows a better name
         self.version = version
         self.closed = False
 

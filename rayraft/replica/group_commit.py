@@ -5,7 +5,8 @@ request at once, so the leader waits for those callers before it starts the next
 
 A *hold* is the whole time for which queued requests wait: first for the batch in flight, and then for its callers. The
 second part is *collecting*. A hold ends when the requests are *released* as the next batch. Commands and reads each
-have a `Collector`, and the two are *siblings*.
+have a `Collector`, and the two are *siblings*. A *crowd* of callers that mix both kinds would fill neither, so its
+reads join the batches of its commands, and their round travels with the entry.
 """
 
 from collections.abc import Hashable
@@ -26,7 +27,7 @@ RAY_CALL_TIME_SCALE = 12  # without links, everything takes about this much long
 MAX_HOLD_SECONDS = 0.03
 MAX_HELD_BYTES = 128 << 10  # a larger batch gains more from pipelining than from growing
 MAX_BACKOFF_BATCHES = 64
-CROWD = 8  # with more callers to come, the leader sleeps in steps instead of waking for each
+CROWD = 8  # with fewer callers, reads keep their own batches, and the leader wakes for each one that returns
 STEP_SECONDS = 0.001
 MAX_LINK_ROUND_TRIP_SECONDS = 0.0008  # as the kernel measures it, whatever the load
 MAX_HEARTBEAT_ROUND_TRIP_SECONDS = 0.02  # this includes waits for a CPU, and without links, for Ray
@@ -62,6 +63,8 @@ class Collector:
         self.size = 0  # the bytes queued
         self.due_at = FOREVER  # when to call `holds` again, if nothing arrives
         self.awaits_crowd = False  # whether more than `CROWD` callers are still expected
+        self.crowd_size = CROWD
+        self.has_crowd = False  # whether the last two batches had more callers than that
         self.shared_until = 0.0  # in the future while there are concurrent callers
 
         # The callers of the last three batches.
@@ -94,6 +97,7 @@ class Collector:
         self._third_last = self._second_last
         self._second_last = self._last
         self._last = self.callers
+        self.has_crowd = may_wait and self.is_enabled and len(self._last | self._second_last) > self.crowd_size
         self.callers = set()
         self.size = 0
         self._released_at = now
@@ -178,6 +182,7 @@ class Collector:
         self.callers = set()
         self.size = 0
         self._last = set()
+        self.has_crowd = False
         self._stop_holding()
 
     def check(self) -> None:

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable
 import pytest
 
 from rayraft.machine.calls import encode_call
-from rayraft.machine.wire.requests import Consistency, Status, encode_queries, pack_calls
+from rayraft.machine.wire.requests import SESSION_ID_BYTES, Consistency, Status, encode_queries, pack_calls
 from rayraft.raft.reads import FOREVER
 from rayraft.replica import Replica
 from rayraft.replica.fragmenting import MAX_WHOLE_BYTES, Fragmenter
@@ -30,7 +30,8 @@ class Load:
 
     def get(self, caller: int) -> list[bytes]:
         replies: list[bytes] = []
-        self.leader.query(encode_queries(pack_calls([encode_call("get", ("key",), {})])), replies.append, caller)
+        name = self.callers[caller].session.to_bytes(SESSION_ID_BYTES, "little")
+        self.leader.query(encode_queries(pack_calls([encode_call("get", ("key",), {})])), replies.append, name)
         return replies
 
     def arrive(self, send: Send, callers: Iterable[int]) -> list[list[bytes]]:
@@ -95,6 +96,39 @@ def test_callers_that_alternate_commands_and_reads_do_not_wait_for_each_other(lo
     load.overlap(load.put)
     load.overlap(load.get)
     assert all([*load.arrive(load.put, range(6)), *load.arrive(load.get, range(6, 12))])
+
+
+def test_few_callers_that_alternate_commands_and_reads_do_not_wait_for_each_other() -> None:
+    load = Load(callers=6)
+    load.overlap(load.put)
+    load.overlap(load.get)
+    assert not load.leader.writes.collector.has_crowd
+    assert all([*load.arrive(load.put, range(3)), *load.arrive(load.get, range(3, 6))])
+
+
+def test_crowd_shares_one_exchange_between_its_commands_and_reads(load: Load) -> None:
+    load.overlap(load.put)
+    for number in range(5):
+        last = load.leader.raft.log.last
+        order = [(caller + 5 * number) % 12 for caller in range(12)]
+        early = [*load.arrive(load.get, order[:6]), *load.arrive(load.put, order[6:11])]
+        assert not any(early)
+        assert {*map(status_of, [*early, *load.arrive(load.put, order[11:])])} == {Status.OK}
+        assert load.leader.raft.log.last == last + 1
+
+
+def test_read_that_joins_commands_needs_a_quorum(load: Load) -> None:
+    load.overlap(load.put)
+    load.group.isolate_leader()
+    replies = load.arrive(load.get, range(12))
+    load.group.until(lambda: all(replies))
+    assert {*map(status_of, replies)} == {Status.NOT_LEADER}
+
+
+def test_reads_do_not_join_commands_on_a_slow_disk(load: Load) -> None:
+    load.overlap(load.put)
+    load.leader.writes.sync_policy.force_background()
+    assert all(load.arrive(load.get, [0]))
 
 
 def test_caller_that_left_is_awaited_only_once(load: Load, send: Send) -> None:

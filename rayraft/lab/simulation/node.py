@@ -244,6 +244,7 @@ class Node:
                 background_store=self.store if world.plan.has(Feature.BACKGROUND_SYNC) else None,
             )
             replica.set_group_commit(world.plan.has(Feature.GROUP_COMMIT))
+            replica.writes.collector.crowd_size = 1  # so that the reads of a few clients join batches of commands
             if world.plan.has(Feature.FRAGMENTS):
                 self._split_tiny_requests(replica)
             if world.plan.starts_with_latest_rules:

@@ -56,6 +56,8 @@ class ReadHandler:
         self._clock = shared.clock
         self.new_reads: list[PendingRead] = []  # not yet passed to the core
         self._collector = collector
+        self.joined_reads: list[PendingRead] = []  # waiting for the next batch of commands instead
+        self.last_joined_read: PendingRead | None = None  # of the batch in flight, until it has its reply
         self.confirmed_reads: list[ReadState] = []  # confirmed at an index that may not be applied yet
         self._pending: dict[PendingRead, None] = {}  # all pending reads, here or in the core, in arrival order
 
@@ -76,14 +78,37 @@ class ReadHandler:
         # Other reads may need no round, so they fill the batch instead of waiting for it.
         self._collector.size += len(queries) if consistency_of(queries) == _LINEARIZABLE else MAX_HELD_BYTES
 
-    def start_new_reads(self) -> None:
-        """Pass the new reads to the core, unless they wait for more."""
-        raft = self._raft
+    def join(self, queries: bytes, answer: ReplyCallback, link: Hashable, commands: Collector) -> None:
+        """Like `submit`, but a linearizable read waits for the next batch of ``commands``, and counts toward it."""
+        if consistency_of(queries) != _LINEARIZABLE:
+            self.submit(queries, answer, link)
+            return
+        pending = PendingRead(queries, answer)
+        self._pending[pending] = None
+        self.joined_reads.append(pending)
+        commands.callers.add(link)
+        commands.size += len(queries)
+
+    def start_joined_reads(self) -> None:
+        arrived, self.joined_reads = self.joined_reads, []
+        self.last_joined_read = arrived[-1]
         if self._health.halted is not None:
             self.reject_all(self._health.rejection_reply())
-        if self._collector.holds(self._clock(), len(self._pending) > len(self.new_reads)):
+        else:
+            self._start(arrived)
+
+    def start_new_reads(self) -> None:
+        """Pass the new reads to the core, unless they wait for more."""
+        if self._health.halted is not None:
+            self.reject_all(self._health.rejection_reply())
+        is_in_flight = len(self._pending) > len(self.new_reads) + len(self.joined_reads)
+        if self._collector.holds(self._clock(), is_in_flight):
             return
         arrived, self.new_reads = self.new_reads, []
+        self._start(arrived)
+
+    def _start(self, arrived: list[PendingRead]) -> None:
+        raft = self._raft
         for pending in arrived:
             try:
                 if consistency_of(pending.queries) == _LINEARIZABLE:
@@ -132,7 +157,7 @@ class ReadHandler:
 
     def _run_pending(self, pending: PendingRead) -> None:
         if pending in self._pending:  # otherwise it was rejected while the core was confirming it
-            del self._pending[pending]
+            self._forget(pending)
             self.run(pending.queries, pending.reply_callback)
 
     def run(self, queries: bytes, answer: ReplyCallback) -> None:
@@ -152,11 +177,16 @@ class ReadHandler:
 
     def _reply(self, pending: PendingRead, data: bytes) -> None:
         if pending in self._pending:  # otherwise it was rejected while the core was confirming it
-            del self._pending[pending]
+            self._forget(pending)
             pending.reply_callback(data)
 
+    def _forget(self, pending: PendingRead) -> None:
+        del self._pending[pending]
+        if pending is self.last_joined_read:
+            self.last_joined_read = None
+
     def reject_all(self, data: bytes) -> None:
-        self.new_reads, self.confirmed_reads = [], []
+        self.new_reads, self.joined_reads, self.confirmed_reads = [], [], []
         self._collector.clear()
         for pending in list(self._pending):
             self._reply(pending, data)
