@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from rayraft.machine.calls import view_if_large
+from rayraft.machine.calls import LARGE_CALL_BYTES, PICKLE_PREFIX, heads_of_large_calls, view_if_large
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.pickling.yielding_reader import contains_bytes
 from rayraft.machine.sharding.routes import MODIFY_COMMAND
@@ -19,15 +19,21 @@ class RequestValidator:
     def reject_unloadable_calls(self, request: bytes) -> bytes:
         """Return the request to log. Calls that this node cannot unpickle become rejections, so all nodes agree.
 
-        Only requests that contain `PICKLE_PREFIX` need this. It also sets ``upgrade_proposed`` if the request may hold
-        a class upgrade, because later requests must wait to be checked against the new class. For a built-in class,
-        `modify` counts as one, because its entry also needs the inputs of a user's code.
+        A small request needs this only if it contains `PICKLE_PREFIX`. It also sets ``upgrade_proposed`` if the request
+        may hold a class upgrade, because later requests must wait to be checked against the new class. For a built-in
+        class, `modify` counts as one, because its entry also needs the inputs of a user's code.
         """
-        if not self.upgrade_proposed:
-            self.upgrade_proposed = contains_bytes(request, UPGRADE_COMMAND.encode())
-        if not (self.upgrade_proposed or self._machine.has_user_class):
-            self.upgrade_proposed = contains_bytes(request, MODIFY_NAME)
         packet = request_packet(view_if_large(request))
+        names = request  # where to search for those of methods
+        if len(request) > LARGE_CALL_BYTES:
+            if heads := heads_of_large_calls(packet):  # their arguments would take long to search
+                names = heads
+            elif not contains_bytes(request, PICKLE_PREFIX):
+                return request
+        if not self.upgrade_proposed:
+            self.upgrade_proposed = contains_bytes(names, UPGRADE_COMMAND.encode())
+        if not (self.upgrade_proposed or self._machine.has_user_class):
+            self.upgrade_proposed = contains_bytes(names, MODIFY_NAME)
         checked_packet = self._machine.reject_unloadable_calls(packet)
         if checked_packet is packet:  # nothing was rejected
             return request

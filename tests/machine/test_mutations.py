@@ -185,7 +185,7 @@ def test_digest_equality_check_detects_order_dependent_set_hashing(monkeypatch: 
 
 
 def test_result_isolation_check_detects_results_that_are_not_copied(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(objects, "freeze_result", lambda result: result)
+    monkeypatch.setattr(objects, "freeze_result", lambda result, *_: result)
     caught_by(test_objects.test_command_result_is_a_copy_taken_when_the_command_returns)
 
 

@@ -1,8 +1,9 @@
 """Fetch a reply that a node has deferred, in chunks (`rayraft.machine.wire.chunks`)."""
 
+import pickle
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, cast
 
 from rayraft.client.endpoints import Endpoints
 from rayraft.client.results import Reply
@@ -71,3 +72,9 @@ class ChunkedReply(Reply, eq=False):
             if self.chunks:
                 self.decoded, self.chunks = read_results(self.chunks, warn_once), ()
         return super().results()
+
+
+def large_reply(body: memoryview) -> Reply:
+    """Return the reply for the ``body`` of a single large frame, without copying it."""
+    is_pickled = body[0] == pickle.PROTO[0]
+    return ChunkedReply(chunks=[body]) if is_pickled else Reply(cast(bytes, body))

@@ -49,7 +49,9 @@ def prefix_of(data: bytes | memoryview, likely: bytes | None = None) -> bytes | 
 
     If the prefix is ``likely``, that object is returned, which has cached its hash.
     """
-    if type(data) is not bytes or not data.startswith(_HEADER_START) or not _HEADER_BYTES < len(data) <= LARGE_BYTES:
+    if type(data) is not bytes:
+        return (bytes(data[: prefix_length(data)]) or None) if len(data) <= LARGE_BYTES else None
+    if not data.startswith(_HEADER_START) or not _HEADER_BYTES < len(data) <= LARGE_BYTES:
         return None
     if likely is not None and data.startswith(likely):
         return likely

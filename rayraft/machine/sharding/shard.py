@@ -14,6 +14,7 @@ from rayraft.machine.calls import (
     FENCED_CALL_METHOD,
     KEYED_CALL_METHOD,
     Call,
+    decode_call_view,
     decode_msgpack_call,
     load_call,
 )
@@ -316,9 +317,9 @@ class Shard:
             if not unshipped:  # otherwise it updates these classes, which must wait until it runs
                 calls[number] = call
             if call.method == KEYED_CALL_METHOD and not APPLY_CONTEXT.predates(ACTOR_RULES):
-                call = load(decode_msgpack_call(call.args[-1]), names)
+                call = load(decode_call_view(call.args[-1]), names)
             if call.method == FENCED_CALL_METHOD:
-                call = load(decode_msgpack_call(call.args[2]), names)
+                call = load(decode_call_view(call.args[2]), names)
         except BaseException as error:
             if must_load and isinstance(error, ClassNotLoadable):
                 raise
