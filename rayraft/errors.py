@@ -31,7 +31,8 @@ class SessionExpired(RayraftError):
     """The client's session expired, so it is unknown whether the command was applied, or else its result was dropped.
 
     Resending the command might apply it twice. Commands that were definitely not applied are resent automatically and
-    do not raise this error. Only a client that was silent for a minute loses a result, and the message then says so.
+    do not raise this error. A result is dropped if its client has sent no new command for a minute, or if a replay gave
+    other results, and the message then says so.
     """
 
 
@@ -106,7 +107,11 @@ class NonRetryableError(RayraftError):
 
 
 class BadCall(RayraftError, TypeError):
-    """The call is invalid: the method does not exist, or the arguments cannot be pickled or are too large."""
+    """The call is invalid, for example because the method does not exist or the arguments cannot be pickled.
+
+    A command also gets it if it does something that is not allowed, such as submitting Ray work. Like any other
+    exception, it then leaves the command's earlier changes in place, unless the command is atomic.
+    """
 
 
 class UpgradeFailed(RayraftError):

@@ -102,8 +102,8 @@ def start[Instance](
             or ``az://`` URL, a shared directory, or an `Archive`. None keeps the group's current archive, if any, and
             False switches it off.
         takeover: Whether to restore from the archive even if a group in another cluster is still writing to it. That
-            group is fenced, and the commands that it has not archived are lost. By default, this call waits for it.
-            It also lets a copy of the group's disks continue the original's archive.
+            group then rejects all calls, and the commands that it has not archived are lost. By default, this call
+            waits for it. It also lets a copy of the group's disks continue the original's archive.
 
     Raises:
         BadConfiguration: An argument is invalid, ``args`` have changed, or a new group's storage is not permanent.
