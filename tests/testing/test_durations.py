@@ -6,6 +6,7 @@ import queue
 import threading
 from collections.abc import Callable, Iterator
 from datetime import timedelta
+from functools import partial
 from typing import Any
 from unittest.mock import Mock
 
@@ -323,6 +324,7 @@ def test_cluster_upgrade_passes_on_ignore_unreachable_and_its_deadline(monkeypat
     monkeypatch.setattr("rayraft.ray.admin.cluster.newest_class_report", Mock())
     group = Mock(_shard_count=1, leader_report=lambda timeout_s: (None, None))
     group.name = "cache"
+    group._upgrade = partial(rayraft.Cluster._upgrade, group)
     ignores, deadline = rayraft.Cluster.upgrade(group, Cache, timeout=HOUR, ignore_unreachable=True)  # type: ignore[misc]
     assert ignores
     assert deadline == pytest.approx(3600, abs=1000)  # the default is 120
