@@ -54,7 +54,8 @@ class Settings:
     # Followers that are not needed for the quorum receive entries in batches, delayed by this much. 0 disables the
     # delay.
     standby_delay: float = 0.02
-    # A node takes a snapshot and compacts its log after this many entries or bytes, whichever comes first.
+    # A node takes a snapshot and compacts its log after this many entries or bytes, whichever comes first. Unless
+    # the bytes are decreased, the log of a large object may grow to twice its snapshot on a disk with plenty of room.
     snapshot_entries: int = 100_000
     snapshot_bytes: int = 256 << 20
     # The number of entries retained after compaction, for followers that lag slightly.

@@ -8,6 +8,7 @@ from rayraft.raft.ready import RaftConfig
 from rayraft.versions import between_versions
 
 ReplayCheckLevel = Literal["strict", "outcomes", "off"]
+DEFAULT_SNAPSHOT_BYTES = 256 << 20
 DEFAULT_SNAPSHOT_TRAILING = 1_000
 
 
@@ -19,9 +20,9 @@ class ReplicaConfig:
     raft: RaftConfig
     # A snapshot is taken after this many entries or bytes have been applied since the last one, whichever comes first.
     # Infrequent snapshots mean a longer replay on restart and more disk usage, while each snapshot costs a pass over
-    # the whole state.
+    # the whole state. A large state may get more bytes (`rayraft.replica.snapshots.compaction_policy.log_limit`).
     snapshot_entries: int = 100_000
-    snapshot_bytes: int = 256 << 20
+    snapshot_bytes: int = DEFAULT_SNAPSHOT_BYTES
     # This many entries or bytes before a snapshot, whichever is less, are kept in the log so that a slightly lagging
     # follower needs no snapshot.
     snapshot_trailing: int = DEFAULT_SNAPSHOT_TRAILING

@@ -178,6 +178,9 @@ class MemorySnapshotStore:
     def has_files(self, meta: SnapshotMeta) -> bool:
         return False
 
+    def free_bytes(self) -> int:
+        return 0
+
     def receive(self, meta: SnapshotMeta, offset: int, data: bytes, total: int = 0) -> int:
         name = _snapshot_key(meta)
         if name in self._saved:

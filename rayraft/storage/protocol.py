@@ -70,6 +70,9 @@ class SnapshotStore(Protocol):
     def has_files(self, meta: SnapshotMeta) -> bool:
         """Return whether a saved snapshot also has the files of a database, which `load` leaves out."""
 
+    def free_bytes(self) -> int:
+        """Return the free space on the store's disk, or 0 if it has no disk. Raises DiskFailed."""
+
     def receive(self, meta: SnapshotMeta, offset: int, data: bytes, total: int = 0) -> int:
         """Store a chunk from the leader, exactly as `read` returned it there.
 

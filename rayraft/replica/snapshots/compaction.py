@@ -117,7 +117,7 @@ class Compaction:
             self._recent_entry_sizes.append(size)
         # This is `is_snapshot_due`, inlined because every put comes here.
         entry_count = entries[-1].index - interval.start_index
-        if entry_count >= interval.max_entries or interval.log_bytes >= self._config.snapshot_bytes:
+        if entry_count >= interval.max_entries or interval.log_bytes >= interval.max_bytes:
             self.has_work = True
         interval.replay_seconds += replay_seconds
         if interval.replay_seconds >= interval.max_replay_seconds and not self.has_work:
@@ -269,7 +269,7 @@ class Compaction:
         return is_quick_to_read or not self._snapshotter.would_pause_long()
 
     def _snapshot_due(self) -> bool:
-        return policy.is_snapshot_due(self._config, self._interval, self._raft.log.applied)
+        return policy.is_snapshot_due(self._interval, self._raft.log.applied)
 
     @property
     def snapshot_seconds(self) -> float:
@@ -392,7 +392,7 @@ class Compaction:
         if not self._instance.is_in_memory:
             self._interval_bytes[index] = self._interval.log_bytes
             self._instance.rows.drop_unused_tables()
-        self._interval = policy.Interval(index, self._config.snapshot_entries)
+        self._interval = policy.Interval(index, self._config.snapshot_entries, self._interval.max_bytes)
         # Keep some entries that the snapshot covers, so that a slightly lagging follower needs no snapshot.
         trailing_count = policy.trailing_entry_count(self._config, self._recent_entry_sizes, is_idle=is_idle)
         self._first_index_to_keep = index + 1 - trailing_count
@@ -493,6 +493,9 @@ class Compaction:
             keep_from = min(keep_from, first_for_followers)
         self._store.compact(snapshot, max(first_index, keep_from))
         self._interval_bytes = {index: size for index, size in self._interval_bytes.items() if index >= keep_from}
+        # A snapshot with files shares most of them with the last one, so its size says nothing about its cost.
+        saved_bytes = 0 if self._snapshots.has_files(snapshot) else self._snapshots.size(snapshot)
+        self._interval.max_bytes = policy.log_limit(self._config, saved_bytes, self._snapshots.free_bytes())
 
     def close(self) -> None:
         self._snapshotter.close()

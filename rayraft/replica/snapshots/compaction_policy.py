@@ -9,13 +9,15 @@ from rayraft.machine.archive_state import ArchiveState
 from rayraft.raft.progress import FollowerProgress
 from rayraft.raft.quorum import UNBOUNDED_INDEX
 from rayraft.raft.types import NodeId, SnapshotMeta
-from rayraft.replica.config import DEFAULT_SNAPSHOT_TRAILING, ReplicaConfig
+from rayraft.replica.config import DEFAULT_SNAPSHOT_BYTES, DEFAULT_SNAPSHOT_TRAILING, ReplicaConfig
 
 # A snapshot of a state in memory is a pass over all of it, so it is due later than one of a state on disk: after this
 # multiple of ``max_replay_time``. The replay can grow to twice that, until a comparison has verified the snapshot.
 MEMORY_REPLAY_TIME_FACTOR = 5
 REPLAY_SECONDS_PER_SNAPSHOT_SECOND = 10  # for a state in memory
 IDLE_SNAPSHOT_TRAILING = 100_000
+LOG_BYTES_PER_SNAPSHOT_BYTE = 2  # saving and loading a byte costs about as much as logging and applying one
+FREE_BYTES_PER_LOG_BYTE = 32  # many nodes may share the disk, and each needs room for its next snapshot
 
 
 @dataclass(slots=True)
@@ -24,6 +26,7 @@ class Interval:
 
     start_index: int
     max_entries: int
+    max_bytes: int
     log_bytes: int = 0
     replay_seconds: float = 0.0  # the time that applying the entries took
     max_replay_seconds: float = 0.0  # the last result of `replay_limit`, so that a put need not compute it
@@ -33,12 +36,24 @@ def first_interval(config: ReplicaConfig, node: NodeId, members: Collection[Node
     """Start each member at a different point in the interval, so that they do not all take snapshots at once."""
     share = sorted(members).index(node) / len(members) if node in members else 0.0
     entries = max(1, round((1 - share) * config.snapshot_entries))
-    return Interval(start_index, entries, int(share * config.snapshot_bytes))
+    return Interval(start_index, entries, config.snapshot_bytes, int(share * config.snapshot_bytes))
 
 
-def is_snapshot_due(config: ReplicaConfig, interval: Interval, applied: int) -> bool:
+def is_snapshot_due(interval: Interval, applied: int) -> bool:
     entries = applied - interval.start_index
-    return entries >= interval.max_entries or (entries > 0 and interval.log_bytes >= config.snapshot_bytes)
+    return entries >= interval.max_entries or (entries > 0 and interval.log_bytes >= interval.max_bytes)
+
+
+def log_limit(config: ReplicaConfig, snapshot_size: int, free_bytes: int) -> int:
+    """Return the bytes of log at which a snapshot of a state in memory is due, if the last one had ``snapshot_size``.
+
+    With a fixed limit, a stream of large calls would spend most of its time on snapshots of a large state. The limit
+    does not grow if the settings ask for a short log, if nothing else bounds the replay, or if disk space is scarce.
+    """
+    if config.snapshot_bytes < DEFAULT_SNAPSHOT_BYTES or config.max_replay_time is None:
+        return config.snapshot_bytes
+    log_bytes = min(LOG_BYTES_PER_SNAPSHOT_BYTE * snapshot_size, free_bytes // FREE_BYTES_PER_LOG_BYTE)
+    return max(config.snapshot_bytes, log_bytes)
 
 
 def replay_limit(config: ReplicaConfig, snapshot_seconds: float, *, is_in_memory: bool) -> float:

@@ -33,7 +33,7 @@ from rayraft.storage.snapshot.manifest import (
     read_range,
     verify_file,
 )
-from rayraft.storage.space import check_free_space, translate_disk_errors
+from rayraft.storage.space import check_free_space, free_space, translate_disk_errors
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
@@ -157,6 +157,11 @@ class FileSnapshotStore:
 
     def has_files(self, meta: SnapshotMeta) -> bool:
         return self._files_path(meta).exists()
+
+    def free_bytes(self) -> int:
+        with translate_disk_errors(self._directory):
+            free, _ = free_space(self._directory)
+        return free
 
     def _manifest_to_send(self, file: BinaryIO, meta: SnapshotMeta) -> Manifest | None:
         """A damaged manifest is sent as it is, so that the receiver's rejection triggers a scrub."""

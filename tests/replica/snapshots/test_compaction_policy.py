@@ -25,7 +25,26 @@ def test_first_snapshot_intervals_are_staggered_across_members() -> None:
 def test_snapshot_is_due_when_new_log_entries_reach_the_count_or_byte_limit(
     entries: int, log_bytes: int, is_due: bool
 ) -> None:
-    assert policy.is_snapshot_due(CONFIG, policy.Interval(10, 90, log_bytes), 10 + entries) is is_due
+    assert policy.is_snapshot_due(policy.Interval(10, 90, 900, log_bytes), 10 + entries) is is_due
+
+
+@pytest.mark.parametrize(
+    ("settings", "snapshot_mib", "free_mib", "limit_mib"),
+    [
+        pytest.param({}, 100, 100_000, 256, id="small state"),
+        pytest.param({}, 1000, 100_000, 2000, id="large state"),
+        pytest.param({}, 1000, 32_000, 1000, id="less space"),
+        pytest.param({}, 1000, 5000, 256, id="scarce space"),
+        pytest.param({"snapshot_bytes": 64 << 20}, 1000, 100_000, 64, id="short log"),
+        pytest.param({"snapshot_bytes": 4000 << 20}, 1000, 100_000, 4000, id="long log"),
+        pytest.param({"max_replay_time": None}, 1000, 100_000, 256, id="no bound on the replay"),
+    ],
+)
+def test_log_may_grow_to_twice_the_snapshot(
+    settings: dict[str, Any], snapshot_mib: int, free_mib: int, limit_mib: int
+) -> None:
+    config = ReplicaConfig(RaftConfig(1), **{"max_replay_time": 1.0} | settings)
+    assert policy.log_limit(config, snapshot_mib << 20, free_mib << 20) == limit_mib << 20
 
 
 @pytest.mark.parametrize(("sizes", "count"), [([], 0), ([1, 50, 50], 2), ([1, 101], 0), ([1, 200, 1], 1)])

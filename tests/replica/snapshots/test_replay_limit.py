@@ -7,6 +7,7 @@ import pytest
 import rayraft
 from rayraft.replica.memory.forked import fork
 from rayraft.replica.memory.stopwatch import Stopwatch
+from rayraft.storage.memory import MemorySnapshotStore
 from tests.replica.support import Clock
 from tests.replica.test_agreement import Agreeing
 
@@ -77,6 +78,22 @@ def test_costly_snapshot_is_taken_less_often() -> None:
     assert group[1].counters.snapshots == 1
     group.read(round(3 * cost / COMMAND_SECONDS) + 10)
     assert group[1].counters.snapshots == 2
+
+
+@pytest.mark.parametrize(("free_bytes", "snapshots"), [(0, 10), (1 << 30, 1)])
+def test_large_state_is_saved_less_often_if_the_disk_has_room(
+    monkeypatch: pytest.MonkeyPatch, free_bytes: int, snapshots: int
+) -> None:
+    monkeypatch.setattr("rayraft.replica.snapshots.compaction_policy.DEFAULT_SNAPSHOT_BYTES", 10_000)
+    monkeypatch.setattr(MemorySnapshotStore, "free_bytes", lambda store: free_bytes)
+    group = Agreeing(rayraft.KeyValue, voters=(1,), snapshot_bytes=10_000, max_replay_time=1.0)
+    group.call("put", "large", bytes(30_000))
+    group.rest()
+    before = group[1].counters.snapshots
+    for _ in range(10):
+        group.call("put", "small", bytes(10_000))
+        group.rest()
+    assert group[1].counters.snapshots - before == snapshots
 
 
 def test_stopwatch_counts_the_work_of_a_child(monkeypatch: pytest.MonkeyPatch) -> None:
