@@ -120,6 +120,15 @@ def latest_rules(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(APPLY_CONTEXT, "rules", LATEST_RULES)
 
 
+@pytest.fixture(scope="module", params=["in RocksDB", "in files"])
+def entry_storage(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Run a test a second time, with all but tiny entries stored like large ones. Helper processes do the same."""
+    with pytest.MonkeyPatch.context() as patch:
+        if request.param == "in files":
+            patch.setattr("rayraft.storage.log.rocks_store.MIN_FILED_BYTES", 100)
+        yield
+
+
 @pytest.fixture
 def no_planned_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
     """Groups take no snapshot when they stop or go idle, so there is a log to replay. It has no extra digests."""

@@ -7,7 +7,7 @@ acknowledged entries, so it must only be used under a new cluster ID.
 import contextlib
 import itertools
 import shutil
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -16,9 +16,10 @@ from rayraft.raft.membership import decode_configuration
 from rayraft.raft.types import NO_NODE, Configuration, Entry, EntryKind, HardState, SnapshotMeta
 from rayraft.storage.files import make_directory, sync_directory, sync_file
 from rayraft.storage.guards.identity import Identity
+from rayraft.storage.log.entry_files import load_entry
 from rayraft.storage.log.intact_writes import LogFragment, read_fragments
 from rayraft.storage.log.preflight import open_copy
-from rayraft.storage.log.records import LOG_FORMAT_VERSION
+from rayraft.storage.log.records import READABLE_FORMAT_VERSIONS, BadRecord, FiledEntry
 from rayraft.storage.log.rocks_open import DAMAGED_NODE_ADVICE
 from rayraft.storage.log.rocks_store import RocksLogStore
 from rayraft.storage.log.sync_watermark import SyncWatermark
@@ -72,12 +73,14 @@ def read_intact_prefix(directory: Path, identity: Identity, damage: str) -> Inta
     log = _MergedLog()
     with translate_disk_errors(directory, "reading it"):
         for fragment in read_fragments(path / "rocksdb"):
-            if (start := fragment.start) and (start.owner, start.format) != (identity.disk_id, LOG_FORMAT_VERSION):
+            start = fragment.start
+            if start and (start.owner != identity.disk_id or start.format not in READABLE_FORMAT_VERSIONS):
                 raise WrongDirectory(f"{path} holds the log of another disk, or of a newer version of rayraft")
             log.merge(fragment)
         saved, synced = _saved_snapshots(directory), _last_synced_index(path)
     base = next((meta for meta in saved if not _snapshot_damage(directory, meta)), SnapshotMeta())
-    entries = log.entries_after(base)
+    with translate_disk_errors(directory, "reading it"):
+        entries = list(_load_until_damage(path, log.entries_after(base)))
     if not (last := entries[-1] if entries else base).index:
         raise StorageError(f"{damage}; it has neither an intact snapshot nor the beginning of its log")
     return IntactPrefix(
@@ -88,6 +91,12 @@ def read_intact_prefix(directory: Path, identity: Identity, damage: str) -> Inta
         log.configuration_at(last.index) or identity.configuration,
         max(log.last_index, log.state.commit, synced, *(meta.index for meta in saved)),
     )
+
+
+def _load_until_damage(log: Path, entries: Iterable[Entry | FiledEntry]) -> Iterator[Entry]:
+    with contextlib.suppress(BadRecord):
+        for entry in entries:
+            yield load_entry(log, entry)
 
 
 def _saved_snapshots(directory: Path) -> list[SnapshotMeta]:
@@ -111,7 +120,7 @@ class _MergedLog:
 
     def __init__(self) -> None:
         self.state, self.last_index = HardState(), 0
-        self._entries: dict[int, Entry] = {}
+        self._entries: dict[int, Entry | FiledEntry] = {}
         self._snapshot_configurations: dict[int, Configuration] = {}
         self._next_sequence = 0
         self._commit_before_gap: int | None = None  # missing writes may have replaced the entries after this index
@@ -141,7 +150,7 @@ class _MergedLog:
         while self._entries and next(reversed(self._entries)) > last_index:
             self._entries.popitem()
 
-    def entries_after(self, snapshot: SnapshotMeta) -> list[Entry]:
+    def entries_after(self, snapshot: SnapshotMeta) -> list[Entry | FiledEntry]:
         if self._conflicts(snapshot.index, snapshot.term):
             return []
         indexes = itertools.takewhile(self._entries.__contains__, itertools.count(snapshot.index + 1))
@@ -152,7 +161,7 @@ class _MergedLog:
         known = self._snapshot_configurations | {
             entry.index: decode_configuration(entry.data)
             for entry in self._entries.values()
-            if entry.kind == EntryKind.CONFIGURATION and entry.index <= index
+            if isinstance(entry, Entry) and entry.kind == EntryKind.CONFIGURATION and entry.index <= index
         }
         return known.get(max((at for at in known if at <= index), default=min(known, default=0)))
 

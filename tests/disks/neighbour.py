@@ -2,7 +2,7 @@
 
 The file system then also writes pages that the log has not synced, in no order. As root:
 
-    python -m tests.disks.neighbour DIRECTORY COUNT SEED
+    python -m tests.disks.neighbour DIRECTORY COUNT SEED MIN_FILED_BYTES
 
 Each process that opens a log is forked from one that never did, because RocksDB's threads do not survive a fork.
 """
@@ -16,6 +16,7 @@ from pathlib import Path
 
 from rayraft.lab.chaos.testbed.disks import LoopDisk
 from rayraft.raft.types import Configuration, Entry, EntryKind, HardState, SnapshotMeta
+from rayraft.storage.log import rocks_store
 from rayraft.storage.log.rocks_store import RocksLogStore
 from rayraft.storage.log.torn_tail import has_intact_tail
 
@@ -118,6 +119,7 @@ def power_losses(disk: LoopDisk, count: int, seed: int) -> Iterator[list[str]]:
 
 def main() -> None:
     directory, count, seed = Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3])
+    rocks_store.MIN_FILED_BYTES = int(sys.argv[4])
     directory.mkdir(exist_ok=True)
     disk = LoopDisk(directory / "image", directory / "disk")
     if problem := disk.create(800 << 20):

@@ -18,6 +18,7 @@ from rayraft.machine.wire.requests import Status, encode_open_session, encode_re
 from rayraft.ray.process import disk_monitor, lifecycle, loop
 from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeSpec, NodeState
+from rayraft.storage.log import rocks_store
 from tests.disks.support import Order, solo_spec
 
 
@@ -66,6 +67,7 @@ def main() -> None:
     order = msgspec.json.decode(sys.argv[1], type=Order)
     lifecycle.EXIT_AFTER_FAILURE_SECONDS = loop.EXIT_AFTER_FAILURE_SECONDS = 0.3
     disk_monitor.POLL_SECONDS = 0.1
+    rocks_store.MIN_FILED_BYTES = order.min_filed_bytes
     write(come_up(solo_spec(order)), order)
 
 

@@ -22,6 +22,7 @@ from rayraft.raft.ready import RaftConfig
 from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeSpec, NodeState
 from rayraft.replica import ReplicaConfig
+from rayraft.storage.log import rocks_store
 
 
 class Tally:
@@ -52,6 +53,7 @@ class Order(msgspec.Struct, kw_only=True):
     fsync: bool = True
     snapshot_every: int = 0
     fail_sync_after: int = 0
+    min_filed_bytes: int = msgspec.field(default_factory=lambda: rocks_store.MIN_FILED_BYTES)
 
 
 def solo_spec(order: Order) -> NodeSpec:

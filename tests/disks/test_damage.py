@@ -3,6 +3,7 @@
 import os
 import shutil
 from collections.abc import Callable
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -15,15 +16,15 @@ from rayraft.ray.wire import encode_messages
 from rayraft.storage.guards.identity import IDENTITY_FILE
 from rayraft.storage.log.records import HARD_STATE
 from tests.disks.support import Order, node_on, numbers_of, solo
-from tests.storage.support import flip, raw, wal
+from tests.storage.support import entry_files, flip, raw, wal
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("entry_storage")]
 
 NODE = "node-1"
 
 
 @pytest.fixture(scope="module")
-def disk(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def disk(tmp_path_factory: pytest.TempPathFactory, entry_storage: None) -> Path:
     """The disk of a node that was killed twice. It has a snapshot, tables and a write-ahead log."""
     directory = tmp_path_factory.mktemp("disk")
     for prefix in "ab":
@@ -78,13 +79,22 @@ DAMAGE: dict[str, Callable[[Path], object]] = {
     "no snapshot": lambda node: [path.unlink() for path in snapshots_of(node)],
     "the identity": lambda node: flip(node / IDENTITY_FILE, 20),
 }
+ENTRY_FILE_DAMAGE: dict[str, Callable[[Path], object]] = {
+    "the entry files": lambda node: [middle(path) for path in entry_files(node / "log")],
+    "no entry files": lambda node: [path.unlink() for path in entry_files(node / "log")],
+}
 
 
-@pytest.mark.parametrize("what", DAMAGE)
+@pytest.mark.parametrize(
+    ("entry_storage", "what"),
+    [*product(["in RocksDB"], DAMAGE), *product(["in files"], DAMAGE | ENTRY_FILE_DAMAGE)],
+    indirect=["entry_storage"],
+    scope="module",
+)
 def test_node_that_starts_on_a_damaged_disk_fails_and_does_not_vote(disk: Path, tmp_path: Path, what: str) -> None:
     copy = tmp_path / NODE
     shutil.copytree(disk, copy)
-    DAMAGE[what](copy)
+    (DAMAGE | ENTRY_FILE_DAMAGE)[what](copy)
     with node_on(Order(directory=str(copy))) as node:
         report = node.report()
         assert report.state is NodeState.FAILED
@@ -177,7 +187,8 @@ def test_a_node_whose_directory_was_deleted_stops_and_never_votes_again(tmp_path
     order = Order(directory=str(tmp_path / NODE))
     with solo(order) as running:
         running.wait_for(20)
-        shutil.rmtree(tmp_path / NODE, ignore_errors=True)
+        while (tmp_path / NODE).exists():  # the node may create a file during the first attempt
+            shutil.rmtree(tmp_path / NODE, ignore_errors=True)
         errors = running.wait()
         assert running.process.returncode == 1
     assert "was deleted or replaced" in errors or "failed" in errors

@@ -14,7 +14,7 @@ from rayraft.storage.space import check_free_space, free_space
 from tests.disks.support import Order, fill, node_on, numbers_of, small_disk, solo
 from tests.support import until
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("entry_storage")]
 
 MIB = 1 << 20
 

@@ -11,11 +11,12 @@ from pathlib import Path
 import pytest
 
 from rayraft.storage.guards.identity import read_identity
+from rayraft.storage.log import rocks_store
 from rayraft.storage.snapshot.file_store import FileSnapshotStore
 from tests.disks.support import LoopDisk, Order, Solo, assert_kept, loop_disk, node_on, numbers_of, solo
 from tests.soak import Seeds
 
-pytestmark = [pytest.mark.long, pytest.mark.xdist_group("mounts")]
+pytestmark = [pytest.mark.long, pytest.mark.xdist_group("mounts"), pytest.mark.usefixtures("entry_storage")]
 
 
 def run_until_power_loss(disk: LoopDisk, order: Order, count: int, *, snapshot: bool = False) -> Solo:
@@ -51,7 +52,7 @@ def test_acknowledged_writes_survive_a_power_loss(tmp_path: Path) -> None:
 
 
 @pytest.fixture(scope="module")
-def used(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, list[str]]:
+def used(tmp_path_factory: pytest.TempPathFactory, entry_storage: None) -> tuple[Path, list[str]]:
     """Return the directory of a node that has a snapshot and was killed, and what it had acknowledged."""
     directory = tmp_path_factory.mktemp("used") / "node-1"
     with solo(Order(directory=str(directory), snapshot_every=40)) as running:
@@ -65,6 +66,7 @@ def used(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, list[str]]:
 UNSYNCED = ["events", "log/applying", "log/acknowledged", *(f"log/rocksdb/{name}" for name in ("LOG", "OPTIONS-*",
             "IDENTITY", "rocksdict-config.json"))]  # fmt: skip
 HALF_WRITTEN = ["identity.0a1b2c3d.tmp", "class.0a1b2c3d.tmp", "log/acknowledged.0a1b2c3d.tmp",
+                "log/99999-999999.entries",
                 "log/rocksdb/000099.dbtmp", "log/rocksdb/000099.sst", "log/rocksdb/MANIFEST-000099",
                 "snapshots/00000000000000099999-00000000000000000001.part",
                 "snapshots/00000000000000099999-00000000000000000001.snapshot.7.tmp"]  # fmt: skip
@@ -112,8 +114,9 @@ def test_writes_survive_power_losses_while_another_process_fsyncs(tmp_path: Path
     with loop_disk(tmp_path):
         pass  # or skip
     for seed in seeds(1, soak=10):
+        arguments = ["8", str(seed), str(rocks_store.MIN_FILED_BYTES)]
         done = subprocess.run(
-            [sys.executable, "-m", "tests.disks.neighbour", tmp_path / "again", "8", str(seed)],
+            [sys.executable, "-m", "tests.disks.neighbour", tmp_path / "again", *arguments],
             cwd=Path(__file__).parents[2],
             capture_output=True,
             text=True,

@@ -7,7 +7,7 @@ import pytest
 from tests.disks.support import Order, Solo, assert_kept, need_failing_syncs, solo
 from tests.storage.support import start
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("entry_storage")]
 
 
 def run_until_sync_fails(order: Order) -> tuple[Solo, str]:

@@ -2,7 +2,7 @@
 
 Each sector that was written later may be there, be zeros, or hold something older. The file may end anywhere after its
 synced part, zeros may follow (`preallocate_wal`), and newer files may be there or not. The guard, which is never
-synced, has one of its earlier contents.
+synced, has one of its earlier contents. An entry file whose name was not synced may be missing.
 """
 
 import os
@@ -12,16 +12,19 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest import mock
 
 import pytest
 
 from rayraft.raft.types import Entry, HardState, SnapshotMeta
-from rayraft.storage.log import rocks_open
+from rayraft.storage.log import entry_files, rocks_open
 from rayraft.storage.log.rocks_store import RocksLogStore
 from rayraft.storage.log.sync_watermark import SyncPoint, SyncWatermark
 from rayraft.storage.log.wal_files import read_records
 from tests.storage.support import ALL, THREE, entry
 
+# For a test that needs the entries' data in RocksDB's own files.
+only_in_rocksdb = pytest.mark.parametrize("entry_storage", ["in RocksDB"], indirect=True)
 SECTOR = 512
 ZEROS = (0, 0, 3, 1 << 16)
 RUNS = (1, 1, 1, 8, 8, 64)  # sectors that share their fate: one, a page, several
@@ -41,6 +44,11 @@ def state_of(log: RocksLogStore) -> State:
     return State(log.hard_state(), log.snapshot(), first, tuple(log.entries(first, last + 1, ALL)))
 
 
+class _EntryFile(NamedTuple):
+    has_synced_data: bool
+    has_synced_name: bool
+
+
 class Moment(NamedTuple):
     """The disk after a write, or after a sync."""
 
@@ -49,17 +57,23 @@ class Moment(NamedTuple):
     writes: int  # how many states there were, and how many of them were durable
     durable: int
     guards: int
+    entry_files: dict[str, _EntryFile]
 
 
 class Watched:
-    """RocksDB, which tells when its write-ahead log is synced."""
+    """RocksDB, which tells when its write-ahead log is synced, and when it has got a write."""
 
-    def __init__(self, db: Any, synced: Callable[[], None]) -> None:
+    def __init__(self, db: Any, synced: Callable[[], None], written: Callable[[], None] = lambda: None) -> None:
         self._db = db
         self._synced = synced
+        self._written = written
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._db, name)
+
+    def write(self, batch: Any) -> None:
+        self._db.write(batch)
+        self._written()
 
     def flush_wal(self, sync: bool) -> None:
         self._db.flush_wal(sync)
@@ -75,17 +89,34 @@ class History:
         self.in_background = in_background
         self.rng = rng
         self.log = RocksLogStore(path, THREE)
-        vars(self.log)["_db"] = Watched(self.log._db, self._has_synced)
+        vars(self.log)["_db"] = Watched(self.log._db, self._has_synced, self._has_written)
         self.states = [state_of(self.log)]
         self.guards = [(path / "acknowledged").read_bytes()]
         self.moments: list[Moment] = []
         self._synced = self._sizes()
         self._durable = 0
+        self._synced_data = self._entry_files()
+        self._synced_names = self._entry_files()
         self._lock = threading.RLock()  # a background sync ends on another thread
         self._note()
 
     def _sizes(self) -> dict[str, int]:
         return {path.name: path.stat().st_size for path in (self.path / "rocksdb").glob("*.log")}
+
+    def _entry_files(self) -> set[str]:
+        return {path.name for path in self.path.glob("*.entries")}
+
+    def _sync_file(self, file: Any) -> None:
+        with self._lock:
+            self._synced_data.add(Path(file.name).name)
+
+    def _sync_directory(self, directory: Path) -> None:
+        with self._lock:
+            self._synced_names |= self._entry_files()
+
+    def _has_written(self) -> None:
+        if self.log.is_holding_write:  # `go_on` does not see the moment before the sync that follows
+            self._note()
 
     def _has_synced(self) -> None:
         with self._lock:
@@ -96,10 +127,19 @@ class History:
         if guard != self.guards[-1]:
             self.guards.append(guard)
         with self._lock:
-            self.moments.append(Moment(self._sizes(), self._synced, len(self.states), self._durable, len(self.guards)))
+            files = {
+                name: _EntryFile(name in self._synced_data, name in self._synced_names) for name in self._entry_files()
+            }
+            counts = len(self.states), self._durable, len(self.guards)
+            self.moments.append(Moment(self._sizes(), self._synced, *counts, files))
 
     def go_on(self, steps: int) -> None:
         """Write and sync at random, as a member does: it appends, replaces what is not committed, and votes."""
+        with mock.patch.multiple(entry_files, sync_file=self._sync_file, sync_directory=self._sync_directory):
+            self._take_steps(steps)
+            self.log.finish_sync()
+
+    def _take_steps(self, steps: int) -> None:
         rng, log = self.rng, self.log
         for _ in range(steps):
             last, state = log.last_index(), log.hard_state()
@@ -121,7 +161,12 @@ class History:
             entries = [entry(low + number, term, content) for number in range(count)]
             end = low + count - 1 if count else last
             log.write(HardState(term, rng.randrange(4), rng.randint(min(state.commit, end), end)), entries)
-            self.states.append(state_of(log))
+            if log.is_holding_write:  # reading the entries would sync them
+                before = self.states[-1]
+                kept = before.entries[: low - before.first]
+                self.states.append(before._replace(hard_state=log.hard_state(), entries=(*kept, *entries)))
+            else:
+                self.states.append(state_of(log))
             self._note()
 
     def close(self) -> None:
@@ -139,7 +184,11 @@ class History:
         With ``flip``, one bit of what was synced has changed as well.
         """
         rng, moment = self.rng, self.rng.choice(self.moments)
-        shutil.copytree(self.path, to, ignore=shutil.ignore_patterns("*.log"))
+        shutil.copytree(self.path, to, ignore=shutil.ignore_patterns("*.log", "*.entries"))
+        for name, file in sorted(moment.entry_files.items()):
+            if file.has_synced_name or rng.random() < 0.5:
+                written = (self.path / name).read_bytes()
+                (to / name).write_bytes(written if file.has_synced_data else torn(written, 0, rng))
         (to / "acknowledged").write_bytes(rng.choice(self.guards[: moment.guards]))
         newest_synced = max(moment.synced)
         for name, size in sorted(moment.sizes.items()):

@@ -12,6 +12,7 @@ from pathlib import Path
 from rocksdict import Options, Rdict
 
 from rayraft.raft.types import Configuration, Entry, EntryKind
+from rayraft.storage.log import rocks_store
 from rayraft.storage.log.rocks_store import RocksLogStore
 
 THREE = Configuration(voters=(1, 2, 3))
@@ -53,6 +54,7 @@ def start(body: str, *arguments: object) -> subprocess.Popen[str]:
         "sys.modules['rayraft'] = u.module_from_spec(u.find_spec('rayraft'))\n"  # spares the import of Ray
         "from tests.storage.support import *\n"
         "from rayraft.raft.types import HardState, SnapshotMeta\n"
+        f"rocks_store.MIN_FILED_BYTES = {rocks_store.MIN_FILED_BYTES}\n"
         "path = Path(sys.argv[1])\n"
         "store = RocksLogStore(path, THREE)\n"
     )
@@ -77,6 +79,11 @@ def killed(path: Path, body: str) -> str:
 def wal(path: Path) -> Path:
     """Return the newest file of the write-ahead log."""
     return max((path / "rocksdb").glob("*.log"))
+
+
+def entry_files(path: Path) -> list[Path]:
+    """Return the files that hold the data of large entries, oldest first."""
+    return sorted(path.glob("*.entries"), key=lambda file: int(file.stem.partition("-")[2]))
 
 
 def flip(path: Path, offset: int) -> None:

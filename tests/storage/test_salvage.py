@@ -1,10 +1,11 @@
 """Recovery from damaged disks, above all from file-by-file copies of a running node."""
 
 import contextlib
+import itertools
 import random
 import shutil
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -19,12 +20,15 @@ from rayraft.storage.log.rocks_store import RocksLogStore
 from rayraft.storage.recovery import plan_recovery, read_survivor, recover
 from rayraft.storage.snapshot.file_store import FileSnapshotStore
 from tests.disks.support import Order, node_on
+from tests.storage.support import entry_files, flip
 from tests.storage.test_recovery import disk, reopen
 from tests.support import until
 
+pytestmark = pytest.mark.usefixtures("entry_storage")
+
 
 def payload(index: int) -> bytes:
-    return b"%d" % index * (5000 if index % 3 else 1)  # large entries go to blob files
+    return b"%d" % index * (5000 if index % 3 else 1)  # large entries go to blob files, or to entry files
 
 
 class RunningNode:
@@ -118,7 +122,14 @@ def test_copy_across_a_snapshot_is_recovered(
     assert recovered_range(node.target) == expected
 
 
-@pytest.mark.parametrize("missing", ["MANIFEST-*", "*.sst", "*.blob", "CURRENT"])
+def with_blob_files(names: list[str]) -> list[tuple[str, str]]:
+    """Pair each name with both values of `entry_storage`, and add the blob files, which only one of them has."""
+    return [*itertools.product(["in RocksDB", "in files"], names), ("in RocksDB", "*.blob")]
+
+
+@pytest.mark.parametrize(
+    ("entry_storage", "missing"), with_blob_files(["MANIFEST-*", "*.sst", "CURRENT"]), indirect=["entry_storage"]
+)
 def test_copy_across_a_flush_is_recovered(node: RunningNode, missing: str) -> None:
     node.copy()
     node.flush()
@@ -127,6 +138,24 @@ def test_copy_across_a_flush_is_recovered(node: RunningNode, missing: str) -> No
     for path in node.target.glob(f"log/rocksdb/{missing}"):
         path.unlink()
     assert recovered_range(node.target) == (0, 7)
+
+
+@pytest.mark.parametrize("entry_storage", ["in files"], indirect=True)
+@pytest.mark.parametrize("is_flushed", [False, True])
+@pytest.mark.parametrize("damage", [Path.unlink, lambda path: flip(path, 7)], ids=["missing", "flipped"])
+def test_damaged_entry_file_ends_what_is_recovered_unless_a_snapshot_covers_it(
+    node: RunningNode, is_flushed: bool, damage: Callable[[Path], None]
+) -> None:
+    if is_flushed:
+        node.flush()
+    node.snapshot()
+    node.write(6)
+    node.copy()
+    for path in entry_files(node.target / "log"):
+        if path.name.startswith(("2-", "10-")):
+            damage(path)
+    assert "lacks entries 10 to 11" in plan_recovery([node.target]).explain()
+    assert recovered_range(node.target) == (5, 9)
 
 
 def test_entries_that_a_missing_write_may_have_replaced_are_not_joined_to_later_ones(node: RunningNode) -> None:
@@ -196,7 +225,9 @@ def test_copy_in_any_order_keeps_what_was_written_before_it_began(node: RunningN
 
 
 @pytest.mark.parametrize("node", ["solo"], indirect=True)
-@pytest.mark.parametrize("stale", ["snapshots", "MANIFEST", "*.sst", "*.blob"])
+@pytest.mark.parametrize(
+    ("entry_storage", "stale"), with_blob_files(["snapshots", "MANIFEST", "*.sst"]), indirect=["entry_storage"]
+)
 def test_failed_start_keeps_the_entries_that_recovery_can_salvage(node: RunningNode, stale: str) -> None:
     node.copy()
     if stale == "snapshots":

@@ -23,7 +23,7 @@ class LogFragment:
     """The records of one write, or of all tables. ``sequence`` is a half-open range of RocksDB's sequence numbers."""
 
     sequence: tuple[int, int]
-    entries: list[Entry] = field(default_factory=list)
+    entries: list[Entry | records.FiledEntry] = field(default_factory=list)
     start: records.LogStartRecord | None = None
     state: records.HardStateRecord | None = None
 

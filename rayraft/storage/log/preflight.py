@@ -71,7 +71,7 @@ def _looks_intact(directory: Path) -> bool:
             start = decode_log_start(unpack(LOG_START_KEY, db.get(LOG_START_KEY)))
             state = decode_hard_state_record(unpack(HARD_STATE, db.get(HARD_STATE)))
             last_write = state.number or db.latest_sequence_number()
-            scan(db, start)
+            scan(directory / "log", db, start)
         with closing(SyncWatermark(directory / "log" / "acknowledged")) as watermark:
             synced = watermark.read()
         _check_snapshot(directory, start.snapshot)

@@ -10,9 +10,10 @@ from rocksdict import BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMod
 from rayraft.errors import DamagedLog, StorageError
 from rayraft.raft.types import EntryKind
 from rayraft.storage.log import records
+from rayraft.storage.log.entry_files import read_data
 from rayraft.storage.log.invariants import SyncedDataLost
 from rayraft.storage.log.locking import directory_in_use_error
-from rayraft.storage.log.records import ENTRY_KEY_PREFIX, LOG_START_KEY, LogStartRecord, entry_key, unpack
+from rayraft.storage.log.records import ENTRY_KEY_PREFIX, LOG_START_KEY, Location, LogStartRecord, entry_key, unpack
 from rayraft.storage.log.sync_watermark import SyncPoint
 from rayraft.storage.log.torn_tail import has_intact_tail, open_intact_prefix, truncate_torn_tail
 from rayraft.storage.space import disk_failed_error
@@ -168,8 +169,8 @@ class ScanResult:
     configuration_and_repair_entries: list[tuple[int, int]]
 
 
-def scan(db: Rdict, anchor: LogStartRecord) -> ScanResult:
-    """Read every entry record. Raises `DamagedEntry` at the first gap or corrupt record; other errors propagate.
+def scan(directory: Path, db: Rdict, anchor: LogStartRecord) -> ScanResult:
+    """Read every entry of a log. Raises `DamagedEntry` at the first gap or corrupt entry; other errors propagate.
 
     The scan starts with a seek to skip the tombstones that compaction left before the first entry. It uses an iterator
     because ``items()`` stops silently at an unreadable block.
@@ -189,6 +190,8 @@ def scan(db: Rdict, anchor: LogStartRecord) -> ScanResult:
             head = records.decode_entry_header(unpack(key, cursor.value()))
             if head.index != index or head.term < term:
                 raise DamagedEntry(index, f"the record of entry {index} has index {head.index}, term {head.term}")
+            if type(head.data) is Location:
+                read_data(directory, head.data)
             if head.kind in CONFIGURATION_AND_REPAIR_KINDS:
                 indexed.append((index, head.kind))
             index, term = index + 1, head.term
@@ -229,7 +232,7 @@ def _first_damaged_index(path: Path) -> int:
     try:
         with open_intact_prefix(path) as db:
             anchor = records.decode_log_start(unpack(LOG_START_KEY, db.get(LOG_START_KEY)))
-            return scan(db, anchor).last_index + 1
+            return scan(path.parent, db, anchor).last_index + 1
     except DamagedEntry as bad:
         return bad.index
     except Exception:

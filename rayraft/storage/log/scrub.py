@@ -21,6 +21,8 @@ class Scrubber:
     def verify_next_entries(self) -> None:
         """Read the next slice. Raises DamagedLog."""
         store = self._store
+        if store.is_holding_write:  # reading its entries would wait for the disk
+            return
         low, last = max(self._next_index, store.first_index()), store.last_index()
         entries = store.entries(low, min(low + MAX_ENTRIES_PER_READ, last + 1), MAX_BYTES_PER_READ)
         self._next_index = low + len(entries)

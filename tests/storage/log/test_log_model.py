@@ -212,6 +212,9 @@ class RocksMachine(LogMachine):
     def written(self) -> None:
         super().written()
         self.sizes.append(self.wal_size())
+        if isinstance(self.store, RocksLogStore) and self.store.is_holding_write:  # the next read would sync it
+            self.store.sync()
+            self.durable()
 
     def durable(self) -> None:
         super().durable()
@@ -246,5 +249,6 @@ def test_memory_log_matches_its_model(seeds: Seeds) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("entry_storage")
 def test_rocksdb_log_matches_its_model(seeds: Seeds) -> None:
     check_model(RocksMachine, seeds(25, soak=80), steps=30)

@@ -10,13 +10,26 @@ import pytest
 
 from rayraft.errors import DamagedLog
 from rayraft.raft.types import HardState
-from rayraft.storage.log import torn_tail
+from rayraft.storage.log import entry_files, torn_tail
+from rayraft.storage.log.entry_files import NewEntryFile
 from rayraft.storage.log.rocks_open import WRITE_BUFFER_BYTES
 from rayraft.storage.log.rocks_store import WAL_CHECK_INTERVAL, RocksLogStore
 from tests.seeded import run_each
 from tests.soak import Seeds
-from tests.storage.power import SECTOR, History, Moment, fast_directory, older_guard, small_buffers, state_of, torn
+from tests.storage.power import (
+    SECTOR,
+    History,
+    Moment,
+    fast_directory,
+    older_guard,
+    only_in_rocksdb,
+    small_buffers,
+    state_of,
+    torn,
+)
 from tests.storage.support import THREE, entry, flip, killed, opened, wal
+
+pytestmark = pytest.mark.usefixtures("entry_storage")
 
 
 @pytest.fixture
@@ -171,6 +184,10 @@ def test_log_opens_after_a_torn_manifest_update_for_unsynced_writes(tmp_path: Pa
             log.sync()
             log._db.flush()
         log.write(None, [entry(index, data=bytes(1_000)) for index in range(2, 100)])
+        guard = (path / "acknowledged").read_bytes()
+        if log.is_holding_write:  # RocksDB gets it only in a sync, which the power loss interrupts
+            log.sync()
+        (path / "acknowledged").write_bytes(guard)
         shutil.copytree(path, tmp_path / "before")
         log._db.flush()
     written = manifest.read_bytes()
@@ -231,12 +248,27 @@ def test_log_with_a_preallocated_wal_keeps_all_entries_after_a_kill(extended: Pa
         assert state_of(log).entries == tuple(entry(index, 1) for index in range(1, 2 * WAL_CHECK_INTERVAL + 1))
 
 
+@only_in_rocksdb
 def test_planted_bug_treating_wal_zero_padding_as_a_lost_write_is_caught(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A planted bug: the unused end of a file is taken for a write that was lost."""
     monkeypatch.setattr(torn_tail, "_truncate_zeros", lambda wal: None)
     with pytest.raises((AssertionError, DamagedLog)):
+        test_log_keeps_all_synced_writes_after_a_power_loss(directory, Seeds(None), in_background=False)
+
+
+@pytest.mark.parametrize("entry_storage", ["in files"], indirect=True)
+@pytest.mark.parametrize(
+    "sync",
+    [lambda file: entry_files.sync_file(file._file), lambda file: entry_files.sync_directory(file._directory)],
+    ids=["only its data", "only its name"],
+)
+def test_planted_bug_that_does_not_sync_an_entry_file_is_caught(
+    directory: Path, monkeypatch: pytest.MonkeyPatch, sync: Callable[[NewEntryFile], None]
+) -> None:
+    monkeypatch.setattr(NewEntryFile, "sync", sync)
+    with pytest.raises((AssertionError, DamagedLog), match=r"\.entries"):
         test_log_keeps_all_synced_writes_after_a_power_loss(directory, Seeds(None), in_background=False)
 
 

@@ -15,7 +15,10 @@ from rayraft.storage.log.rocks_open import MIN_BLOB_BYTES
 from rayraft.storage.log.rocks_store import RocksLogStore
 from rayraft.storage.log.sync_watermark import SyncPoint, SyncWatermark
 from rayraft.storage.log.wal_files import read_records
-from tests.storage.support import ALL, THREE, cut, entry, flip, killed, opened, raw, run, start, wal
+from tests.storage.power import only_in_rocksdb
+from tests.storage.support import ALL, THREE, cut, entry, entry_files, flip, killed, opened, raw, run, start, wal
+
+pytestmark = pytest.mark.usefixtures("entry_storage")
 
 LARGE = b"x" * (2 * MIN_BLOB_BYTES)
 # One write and sync for each of the entries 1..100, with the vote and the commit index that go with them.
@@ -47,7 +50,7 @@ def large_log(path: Path, indexes: range) -> None:
 
 
 def files_beside_tables(path: Path) -> list[Path]:
-    return sorted((path / "rocksdb").glob("*.blob"))
+    return sorted((path / "rocksdb").glob("*.blob")) + entry_files(path)
 
 
 class TestCrash:
@@ -121,12 +124,12 @@ class TestDamage:
 
     def test_bit_flip_in_an_sst_file_raises_damaged_log(self, tmp_path: Path) -> None:
         with opened(tmp_path) as store:
-            store.write(HardState(1), run(1, 101))
+            store.write(HardState(1), run(1, 1001))
             store.sync()
         table = max((tmp_path / "rocksdb").glob("*.sst"))
         flip(table, table.stat().st_size // 2)
         error = damage(tmp_path)
-        assert 1 < error.index < 101
+        assert 1 < error.index < 1001
         assert "checksum" in str(error)
 
     def test_bit_flip_in_a_blob_file_raises_damaged_log(self, tmp_path: Path) -> None:
@@ -260,7 +263,8 @@ class TestGuard:
         cut(wal(tmp_path), 5)
         error = damage(tmp_path)
         assert error.index == 100
-        assert "writes 201 to 202 had been synced" in str(error)
+        first = 202 if entry_files(tmp_path) else 201  # the change of format has a number too
+        assert f"writes {first} to {first + 1} had been synced" in str(error)
 
     def test_truncated_synced_vote_raises_damaged_log(self, tmp_path: Path) -> None:
         killed(tmp_path, HUNDRED + "store.write(HardState(2, 3, 99), []); store.sync()")
@@ -272,6 +276,7 @@ class TestGuard:
         cut(wal(tmp_path), 5)
         assert damage(tmp_path).index == 70  # the old entries 70..100 are there again
 
+    @only_in_rocksdb  # a write with an entry file has a sync of its own
     def test_truncation_across_writes_of_one_sync_reports_the_first_lost_index(self, tmp_path: Path) -> None:
         replace = "store.write(HardState(2, 3, 60), run(70, 75, term=2)); store.write(None, [entry(75, 2, b'')])"
         killed(tmp_path, HUNDRED + replace + "; store.sync()")
@@ -289,8 +294,8 @@ class TestGuard:
         assert damage(tmp_path).index == 1
 
     def test_log_with_a_truncated_unsynced_tail_opens_at_its_last_synced_state(self, tmp_path: Path) -> None:
-        killed(tmp_path, HUNDRED + "store.write(HardState(2, 3, 60), run(70, 75, term=2))")
-        cut(wal(tmp_path), 5)
+        killed(tmp_path, HUNDRED + "store.write(HardState(2, 3, 60), run(70, 75, term=2)); store._sync_to_drive()")
+        cut(wal(tmp_path), 5)  # the power failed during that sync
         with opened(tmp_path) as store:
             assert store.entries(1, 101, ALL) == run(1, 101)
             assert store.hard_state() == HardState(1, 1, 99)
@@ -435,6 +440,7 @@ class TestFailure:
             assert store.entries(5, 11, ALL) == run(5, 11)
 
 
+@only_in_rocksdb
 def test_log_from_another_version_is_opened_with_the_current_rocksdb_options(tmp_path: Path) -> None:
     large_log(tmp_path, range(1, 101))
     with raw(tmp_path) as db:
@@ -452,6 +458,7 @@ def test_log_from_another_version_is_opened_with_the_current_rocksdb_options(tmp
     assert files_beside_tables(tmp_path)
 
 
+@only_in_rocksdb
 def test_log_compaction_frees_the_blob_files_of_dropped_entries(tmp_path: Path) -> None:
     """Nothing is copied for that: a file of large records is deleted when the last of them is dropped.
 
@@ -482,10 +489,10 @@ def test_deleted_log_acknowledges_nothing(tmp_path: Path, deleted: str, in_backg
     store.write(HardState(1, 1, 0), [entry(1)])
     store.sync(lambda: acknowledged.append(1))
     shutil.rmtree(tmp_path / "node" / deleted)
-    store.write(None, [entry(2)])
-    if in_background:
-        store.start_sync()
-    with pytest.raises(LostDisk, match="deleted or replaced"):
+    with pytest.raises(LostDisk, match="deleted or replaced"):  # noqa: PT012 (the write fails if it needs a new file)
+        store.write(None, [entry(2)])
+        if in_background:
+            store.start_sync()
         store.sync(lambda: acknowledged.append(2))
     assert acknowledged == [1]
     with contextlib.suppress(DiskFailed):

@@ -10,8 +10,10 @@ import pytest
 from rayraft.errors import DiskFailed
 from rayraft.raft.types import HardState, SnapshotMeta
 from rayraft.storage.log.rocks_store import RocksLogStore
-from tests.storage.power import Watched
+from tests.storage.power import Watched, only_in_rocksdb
 from tests.storage.support import THREE, entry, opened
+
+pytestmark = pytest.mark.usefixtures("entry_storage")
 
 OPERATIONS: dict[str, Callable[[RocksLogStore], object]] = {
     "finish": RocksLogStore.finish_sync,
@@ -28,6 +30,7 @@ def start_sync(log: RocksLogStore, during: Callable[[], None] = lambda: None) ->
     log.start_sync()
 
 
+@only_in_rocksdb  # reading a held write waits for its sync
 def test_log_is_readable_during_a_sync_and_its_watermarks_advance_afterwards(tmp_path: Path) -> None:
     release, woken = threading.Event(), threading.Event()
     with opened(tmp_path, wake=woken.set) as log:

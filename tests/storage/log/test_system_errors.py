@@ -19,6 +19,8 @@ from rayraft.storage.log.scrub import Scrubber
 from rayraft.storage.log.sync_watermark import SyncWatermark
 from tests.storage.support import ALL, THREE, entry, opened, run
 
+pytestmark = pytest.mark.usefixtures("entry_storage")
+
 OF_THE_SYSTEM = [
     "Too many open files (os error 24)",
     "IO error: While open a file for appending: x: Disk quota exceeded",
