@@ -32,6 +32,31 @@ def between_versions[Record: type](cls: Record) -> Record:
     return cls
 
 
+def with_later_fields(*later: str) -> Callable[[Record], Record]:
+    """Let a Struct keep the pickle, digest and repr that it had without the ``later`` fields, while they are empty.
+
+    Otherwise it is pickled as by `between_versions`, so that earlier versions ignore them.
+    """
+
+    def decorate(cls: Record) -> Record:
+        def reduce(self: Any) -> tuple[Any, ...]:
+            values = msgspec.structs.asdict(self)
+            if any(values[name] for name in later):
+                return _made, (cls, values)
+            rebuild, _ = msgspec.Struct.__reduce__(self)  # type: ignore[misc]
+            return rebuild, (cls, {name: value for name, value in values.items() if name not in later})
+
+        def describe(self: Any) -> str:
+            _, (_, values) = reduce(self)
+            return f"{cls.__name__}({', '.join(f'{name}={value!r}' for name, value in values.items())})"
+
+        cls.__reduce__ = reduce  # type: ignore[assignment]
+        cls.__repr__ = describe  # type: ignore[assignment]
+        return cls
+
+    return decorate
+
+
 def stored_with(first: int) -> Callable[[Record], Record]:
     """Pickle a frozen dataclass as a list of values, the format in which users may already have stored it.
 

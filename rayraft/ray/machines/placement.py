@@ -23,7 +23,7 @@ import msgspec
 
 from rayraft.errors import BadConfiguration, NotEnoughMachines
 from rayraft.raft.types import NodeId
-from rayraft.versions import between_versions
+from rayraft.versions import between_versions, with_later_fields
 
 MACHINE_LABEL = "rayraft.io/machine"  # ray start --labels rayraft.io/machine=NAME
 MACHINE_NAME_PLACEHOLDER = "{machine}"  # placeholder for the machine's name in a data directory
@@ -58,7 +58,7 @@ class Place(msgspec.Struct, frozen=True):
 UNKNOWN_LOCATION = Place("", "")
 
 
-@between_versions
+@with_later_fields("actor_resources", "actor_labels")
 class Placement(msgspec.Struct, frozen=True, kw_only=True):
     """Constraints on the machines that a group's nodes may run on."""
 
