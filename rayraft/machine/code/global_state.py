@@ -95,9 +95,13 @@ class GlobalState:
         value = variable.read()
         if not (variable.is_attributes or variable.is_cache):
             return value
-        sizes = {item[0]: self._pickled_size(item, allows_owner=variable.is_hidden) for item in value.items()}
-        is_code = {name for name, part in value.items() if variable.is_hidden and isinstance(part, CODE_TYPES)}
-        return {name: part for name, part in value.items() if sizes[name] is not None and name not in is_code}
+
+        def is_saved(key: Any, part: Any) -> bool:
+            if variable.is_hidden and isinstance(part, CODE_TYPES):
+                return False
+            return all(self._pickled_size(each, allows_owner=variable.is_hidden) is not None for each in (key, part))
+
+        return {key: part for key, part in value.items() if is_saved(key, part)}
 
     def _pickled_size(self, value: Any, *, allows_locks: bool = True, allows_owner: bool = False) -> int | None:
         """Return None for a value that a snapshot must not include. Code counts as nothing.
