@@ -72,7 +72,7 @@ def assert_status_is_as_on_ray(gateway: Instructions, name: str) -> str:
     status, expected = (json.loads(invoke("status", *target, "--json").stdout) for target in (by_url, [name]))
     assert status.keys() == expected.keys()
     assert status.get("groups", {}).keys() == expected.get("groups", {}).keys()
-    return invoke("status", *by_url).output
+    return invoke("status", *by_url, "--verbose").output
 
 
 @pytest.mark.usefixtures("store")

@@ -196,5 +196,6 @@ def test_start_names_a_silent_machine_outside_the_placement(monkeypatch: pytest.
     monkeypatch.setattr(plan, "warn_once", warn := Mock())
     options = Mock()
     options.name = "kv"
+    options.with_actor_options.return_value = options
     plan.survey_disks(options)
     assert warn.call_args.args[1].endswith("is ignored: m2")

@@ -49,7 +49,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[type]:
 
     def start(options: StartOptions, *_: object) -> Any:
         classes.append(options.cls)
-        return SimpleNamespace(close=lambda: None, cluster=SimpleNamespace(found=None))
+        return SimpleNamespace(_close=lambda: None, cluster=SimpleNamespace(found=None))
 
     # The classes here have no methods.
     template = SimpleNamespace(machine=b"", actor_options={})
