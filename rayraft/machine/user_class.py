@@ -39,7 +39,7 @@ def without_ray_remote(value: Any) -> Any:
 
     A method that refers to its own class by name gets Ray's wrapper. On the nodes it gets the class instead.
     """
-    original = None if isinstance(value, type) else getattr(type(value), "__ray_actor_class__", None)
+    original = None if issubclass(type(value), type) else getattr(type(value), "__ray_actor_class__", None)
     if not isinstance(original, type) or not _is_ray_wrapper(value):
         return value
     members = (member for base in original.__mro__ for member in vars(base).values())

@@ -11,7 +11,7 @@ from typing import Any
 
 from rayraft.machine.class_cache import cache_per_class
 from rayraft.machine.hashing.digest import DIGEST_HOOK, digest_of
-from rayraft.machine.pickling.fidelity.weak import is_weak_class, weak_content
+from rayraft.machine.pickling.fidelity.weak import is_dead_proxy, is_weak_class, weak_content
 from rayraft.machine.pickling.locks import is_lock_class, lock_content
 
 _X87_MANTISSA_BITS, _X87_BYTES = 63, 10  # the rest of a long double on x86 is padding
@@ -25,7 +25,7 @@ def content_digest(value: Any) -> bytes:
 def state_content(value: Any) -> Any:
     """The `content_of` for a state, which may hold locks. The stored identities of workflow steps skip those."""
     is_in_logs = type(value) in weakref.ProxyTypes or (type(value) is weakref.WeakSet and not value)  # by their pickles
-    if is_weak_class(type(value)) and not is_in_logs:
+    if is_weak_class(type(value)) and (not is_in_logs or is_dead_proxy(value)):
         return "weak", weak_content(value)
     return lock_content(value) if is_lock_class(type(value)) else content_of(value)
 

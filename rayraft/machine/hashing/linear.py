@@ -38,6 +38,7 @@ from rayraft.machine.hashing.images import ImageFinder, may_make_image
 from rayraft.machine.pickling.by_value import dumps_without_source
 from rayraft.machine.pickling.fidelity.weak import is_weak_class
 from rayraft.machine.pickling.locks import is_lock_class
+from rayraft.machine.pickling.reach import DepthLimit
 from rayraft.machine.pickling.state import cached_property_names
 from rayraft.util.plain_trees import plain_bytes
 
@@ -115,7 +116,11 @@ class _Graph:
         if not self._links:
             return labels[0]
         are_sets = [False]
-        for value in self._vertices:  # it grows meanwhile
+        limit, depth, next_level = DepthLimit(root), 0, 0
+        for index, value in enumerate(self._vertices):  # it grows meanwhile, one level after another
+            if index == next_level:
+                depth, next_level = depth + 1, len(self._vertices)
+                limit.check(depth, value)
             self._watch(value)
             self._links = []
             labels.append(xxh3_128_digest(plain_bytes(self._describe(value))))

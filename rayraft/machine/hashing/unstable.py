@@ -95,7 +95,7 @@ def _copy(value: Any) -> Any:
     shared: list[Any] = []
 
     def share(obj: Any) -> int | None:
-        if not isinstance(obj, (type, FunctionType)) and stored_table_of(obj) is None:
+        if not issubclass(type(obj), (type, FunctionType)) and stored_table_of(obj) is None:
             return None
         shared.append(obj)
         return len(shared) - 1

@@ -30,12 +30,17 @@ _omitting_cause: ContextVar[frozenset[int]] = ContextVar("rayraft_omitting_cause
 def value_reducer(cls: type) -> Reduce | None:
     """Return a reducer if plain pickle could change the instances of ``cls``."""
     if issubclass(cls, BaseException):
-        return partial(_reduce_with_cause, error_reducer(cls))
+        return partial(_reduce_with_link, "__cause__", error_reducer(cls))
     if is_subclass(cls, "torch", "UntypedStorage"):
         return reduce_untyped_storage
     if is_subclass(cls, "torch.optim", "Optimizer"):
         return reduce_optimizer
     return subclass_reducer(cls)
+
+
+def state_error_reducer(cls: type) -> Reduce:
+    """Also keep ``__context__``. Other copies omit it: Python sets it unasked, and a reader may lack its class."""
+    return partial(_reduce_with_link, "__context__", value_reducer(cls))
 
 
 def reduce_value(obj: Any, in_older_log: Reduce | None = None) -> Any:
@@ -87,25 +92,30 @@ def describe_error(error: BaseException) -> str:
         return f"{type(error).__name__}: (message unavailable)"
 
 
-def _reduce_with_cause(reduce_alone: Reduce | None, error: BaseException) -> Any:
-    cause = error.__cause__
-    if cause is None or id(error) in _omitting_cause.get() or APPLY_CONTEXT.predates(SHARED_REDUCER_RULES):
-        return NotImplemented if reduce_alone is None else reduce_alone(error)
-    reduce_alone = reduce_alone or copyreg.dispatch_table.get(type(error))
-    reduced: Any = error.__reduce_ex__(5) if reduce_alone is None else reduce_alone(error)
+def _reduce_with_link(link: str, reduce_alone: Reduce | None, error: BaseException) -> Any:
+    """Reduce an error with the earlier one in its attribute ``link``."""
+    reduced: Any = NotImplemented if reduce_alone is None else reduce_alone(error)
+    earlier = getattr(error, link)
+    if earlier is None or id(error) in _omitting_cause.get() or APPLY_CONTEXT.predates(SHARED_REDUCER_RULES):
+        return reduced
+    if reduced is NotImplemented:
+        registered = copyreg.dispatch_table.get(type(error))
+        reduced = error.__reduce_ex__(5) if registered is None else registered(error)
     if isinstance(reduced, str):  # the name of a global
         return reduced
     try:
-        with omitting_cause(error, cause):  # each link of a chain is tested once
-            pickle_with_visitor(cause, _reduced_or_none)
-    except Exception:  # a cause often holds a connection, which must not cost the error itself
-        cause = CommandFailed(describe_error(cause))
-    # The cause may refer to the error, so it is set while the state is loaded.
-    set_cause = Deferred(BaseException.__setattr__, error, "__cause__", cause)
+        with omitting_cause(error, earlier):  # each link of a chain is tested once
+            pickle_with_visitor(earlier, _reduced_or_none)
+    except Exception:  # it often holds a connection, which must not cost the error itself
+        earlier = CommandFailed(describe_error(earlier))
+    # The earlier error may refer to this one, so it is set while the state is loaded.
+    set_link: Any = Deferred(BaseException.__setattr__, error, link, earlier)
+    if error.__suppress_context__ and error.__cause__ is None:  # after ``raise ... from None``
+        set_link = set_link, Deferred(BaseException.__setattr__, error, "__suppress_context__", True)
     make, args, state, items, pairs, set_state = (*reduced, None, None, None, None)[:6]
     if state is None:
-        return make, args, set_cause, items, pairs, is_
-    return make, args, Deferred(getitem, (set_cause, state), 1), items, pairs, set_state
+        return make, args, set_link, items, pairs, is_
+    return make, args, Deferred(getitem, (set_link, state), 1), items, pairs, set_state
 
 
 def _reduced_or_none(obj: Any) -> Any:

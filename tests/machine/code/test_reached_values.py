@@ -92,6 +92,10 @@ PROGRAMS |= {
     },
     "proxy": {"init": "self.box = Box(); self.weak = weakref.proxy(self.box)"}
     | {"step": "self.box.count += 1; return self.weak.count"},
+    "dead proxies": {
+        "init": "self.dead = [weakref.proxy(Box()), weakref.proxy(lambda: None)]",
+        "step": "self.dead.append(weakref.proxy(Box())); return [*map(callable, self.dead)]",
+    },
     "reference": {
         "init": "self.weak = weakref.ref(box := Box()); self.box = box; self.dead = weakref.ref(Box())",
         "step": "return self.weak() is self.box, self.dead()",
@@ -189,6 +193,13 @@ def test_sandbox_gives_the_same_answers(shop: Deployment, name: str) -> None:
         for _ in range(2):
             assert store.step() == plain.step()
             sandbox.restart()
+
+
+def test_dead_proxies_in_a_global_survive_a_restart(shop: Deployment) -> None:
+    start(shop, top="DEAD = []", step="DEAD.append(weakref.proxy(Box())); return len(DEAD)")
+    for count in (1, 2, 3):
+        assert call(shop) == count
+        restart(shop)
 
 
 def test_changed_constant_without_equality_is_refused(shop: Deployment) -> None:

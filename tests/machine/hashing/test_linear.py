@@ -3,6 +3,7 @@
 import pickle
 import random
 import sqlite3
+import weakref
 from collections import OrderedDict, deque
 from collections.abc import Callable
 from contextlib import closing
@@ -14,6 +15,7 @@ import pytest
 
 from rayraft.machine.hashing import linear
 from rayraft.machine.hashing.linear import linear_digest
+from rayraft.machine.pickling.reach import EndlessReduction
 from tests.machine.hashing.test_columns import IRREGULAR, REGULAR
 
 
@@ -153,3 +155,27 @@ def test_an_sqlite_image_counts_by_its_pages() -> None:
     plain, reloaded = database([1, 2], is_reloaded=False), database([1, 2], is_reloaded=True)
     assert plain.images != reloaded.images
     assert linear_digest(plain) == linear_digest(reloaded) != linear_digest(database([1, 3], is_reloaded=False))
+
+
+class Growing:
+    def __getstate__(self) -> Any:
+        return Growing()
+
+
+def test_hook_that_keeps_making_objects_raises() -> None:
+    with pytest.raises(EndlessReduction, match="pickling a Growing never ends"):
+        linear_digest({"value": Growing()})
+
+
+def test_chain_that_an_array_hides_is_not_taken_for_endless() -> None:
+    first = None
+    for number in range(11_000):
+        first = Node(number=number, next=first)
+    assert linear_digest(np.array([first])) != linear_digest(np.array([Node()]))
+
+
+def test_dead_proxies_are_equal_and_differ_from_a_live_one() -> None:
+    dead, live = [weakref.proxy(Node(a=number)) for number in range(2)], weakref.proxy(node := Node(a=0))
+    assert linear_digest(dead[0]) == linear_digest(dead[1]) != linear_digest(live)
+    del node
+    assert linear_digest(live) == linear_digest(dead[0])

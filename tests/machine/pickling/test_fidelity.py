@@ -2,6 +2,7 @@
 
 import io
 import pickle
+import weakref
 from contextlib import nullcontext
 from types import MappingProxyType, SimpleNamespace
 from typing import Any
@@ -44,6 +45,16 @@ def test_views_share_memory(memo: Any, dtype: str, order: str, kept: slice) -> N
     for array, copy in zip(arrays, copies, strict=True):
         assert (copy.tolist(), copy.dtype, copy.flags.writeable) == (array.tolist(), dtype, array.flags.writeable)
     assert b"core" not in dumps(arrays)  # NumPy 2 renamed this package
+
+
+def test_views_and_weak_references_are_saved_together() -> None:
+    np = pytest.importorskip("numpy")
+    base = np.arange(100_000)
+    base, view, reference, dead = reloaded([base, base[1:], weakref.ref(base), weakref.proxy(set())])
+    assert np.shares_memory(base, view)
+    assert reference() is base
+    with pytest.raises(ReferenceError):
+        len(dead)
 
 
 def test_slices_do_not_store_their_base() -> None:

@@ -1,7 +1,11 @@
 """Objects that lie deep in each other are saved, restored and compared like others."""
 
+import contextvars
+import decimal
+import gc
 import sys
 import threading
+import weakref
 from pathlib import Path
 from typing import Any
 
@@ -123,6 +127,31 @@ def test_deeply_nested_object_is_pickled_on_the_callers_thread() -> None:
     machine = chain()
     assert dumps([machine.instance.obj.first, Bound()])
     assert threads == {threading.get_ident()}
+
+
+def test_retry_on_a_large_stack_sees_the_callers_context() -> None:
+    caller, user = threading.get_ident(), contextvars.ContextVar[str]("user")
+
+    def read() -> tuple[str, int]:
+        if threading.get_ident() == caller:
+            raise RecursionError
+        return user.get(), decimal.getcontext().prec
+
+    with user.set("ann"), decimal.localcontext(prec=5):
+        assert with_deep_stack(read) == ("ann", 5)
+
+
+def test_python_pickler_keeps_no_object_alive() -> None:
+    """A weak reference would otherwise die later on a node that has saved its state than on the others."""
+    reference = weakref.ref(link := Link(0, None))
+    gc.disable()
+    try:
+        with recursion.use_compact_pickle_memo():
+            dumps(link)
+        del link
+        assert reference() is None
+    finally:
+        gc.enable()
 
 
 def test_applying_an_entry_waits_for_a_deep_traversal_in_another_thread() -> None:

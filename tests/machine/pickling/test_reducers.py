@@ -244,6 +244,45 @@ def test_caller_that_lacks_the_class_of_a_cause_gets_the_error(monkeypatch: pyte
     assert repr(pickle.loads(raised.pickled)) == "ValueError('top')"  # as a client of 3.0 loads it
 
 
+def restarted(machine: ObjectMachine) -> ObjectMachine:
+    return restored(Shelf, saved(machine))
+
+
+def rolled_back(machine: ObjectMachine) -> ObjectMachine:
+    with pytest.raises(LookupError):
+        run(machine, "fail", "key")
+    return machine
+
+
+def reloaded(error: BaseException, reload: Callable[[ObjectMachine], ObjectMachine] = restarted) -> Any:
+    """Copy an error as a part of the state, without passing it in a call."""
+    machine = ObjectMachine(Shelf)
+    machine.instance.obj.items["key"] = error
+    return reload(machine).instance.obj.items["key"]
+
+
+@pytest.mark.parametrize("reload", [restarted, rolled_back])
+@pytest.mark.parametrize("kind", ["message", "OSError", "chain", "frozen with a cause", "own reducer with a cause"])
+@pytest.mark.parametrize("is_suppressed", [False, True])
+def test_state_keeps_the_context_of_an_error(reload: Any, kind: str, is_suppressed: bool) -> None:
+    error = AWKWARD[kind]()
+    BaseException.__setattr__(error, "__context__", error.__cause__ or Declined(402, card="x"))
+    if is_suppressed:
+        BaseException.__setattr__(error, "__suppress_context__", True)
+    copy = reloaded(error, reload)
+    assert [*map(describe, (copy, copy.__context__))] == [*map(describe, (error, error.__context__))]
+    assert copy.__suppress_context__ == error.__suppress_context__
+    assert (copy.__context__ is copy.__cause__) == (error.__context__ is error.__cause__)
+
+
+def test_context_that_cannot_be_pickled_is_described_and_is_never_sent() -> None:
+    error = ValueError("top")
+    error.__context__ = Disconnected("reset")
+    vars(error.__context__).update(rows=(row for row in ()))
+    assert repr(reloaded(error).__context__) == repr(CommandFailed("Disconnected: reset"))
+    assert pickle.loads(pickle_value(error)).__context__ is None
+
+
 @pytest.mark.parametrize("path", ["rollback", "DiskDict"])
 def test_command_in_an_older_log_drops_a_cause(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(APPLY_CONTEXT, "rules", SHARED_REDUCER_RULES - 1)

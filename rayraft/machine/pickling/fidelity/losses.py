@@ -143,4 +143,4 @@ def _reachable_ids(value: Any, seen: set[int]) -> Iterator[int]:
         new = {id(each): each for each in level if type(each) not in _SCALAR_TYPES and id(each) not in seen}
         seen.update(new)
         yield from new
-        level = gc.get_referents(*(each for each in new.values() if not isinstance(each, _CODE_TYPES)))
+        level = gc.get_referents(*(each for each in new.values() if not issubclass(type(each), _CODE_TYPES)))

@@ -25,7 +25,7 @@ from rayraft.machine.pickling.fidelity.survey import Survey, Traversal, is_panda
 from rayraft.machine.pickling.fidelity.tensors import TensorReducer
 from rayraft.machine.pickling.fidelity.weak import is_weak_class, reduce_weak
 from rayraft.machine.pickling.locks import is_held, is_lock_class, reduce_lock, replacement_for, saves_locks
-from rayraft.machine.pickling.reducers import ClosurePickler, value_reducer
+from rayraft.machine.pickling.reducers import ClosurePickler, state_error_reducer, value_reducer
 from rayraft.machine.wire.requests import IDENTITY_RULES, SHARED_CLOSURE_RULES, SHARED_REDUCER_RULES
 
 Reduce = Callable[[Any], Any]
@@ -129,6 +129,8 @@ def _reducer_chooser(owners: Sequence[Any], traverse: Traversal, losses: Losses)
             return reduce_memoryview
         if APPLY_CONTEXT.predates(SHARED_REDUCER_RULES) and builtin_base(kind):
             return subclass_reducer(kind, losses.add)
+        if issubclass(kind, BaseException):
+            return state_error_reducer(kind)
         if is_subclass(kind, "numpy", "ndarray"):
             return arrays.reduce
         if is_subclass(kind, "torch", "Tensor"):

@@ -2,6 +2,7 @@
 
 import gc
 import weakref
+from functools import partial
 from typing import Any
 
 from rayraft.machine.pickling.fidelity.deferred import Deferred
@@ -12,6 +13,11 @@ _CLASS_IDS = frozenset(map(id, (*_DICTS, *weakref.ProxyTypes, weakref.ref, weakr
 
 def is_weak_class(cls: type) -> bool:
     return id(cls) in _CLASS_IDS
+
+
+def is_dead_proxy(value: Any) -> bool:
+    """Such a proxy raises ReferenceError even in `isinstance`."""
+    return type(value) in weakref.ProxyTypes and weak_content(value) is None
 
 
 def weak_content(weak: Any) -> Any:
@@ -39,7 +45,8 @@ def reduce_weak(weak: Any) -> tuple[Any, ...] | None:
         return kind, ([*content],)
     make = weakref.proxy if kind in weakref.ProxyTypes else weakref.ref
     if content is None:
-        return make, (Deferred(set),)  # which nothing else holds
+        referent = Deferred(partial, set) if kind is weakref.CallableProxyType else Deferred(set)
+        return make, (referent,)  # which nothing else holds
     if kind is weakref.WeakMethod:
         return kind, (content,)
     return make, (content, *gc.get_referents(weak))  # with its callback, if it has one
