@@ -43,7 +43,7 @@ def with_later_fields(*later: str) -> Callable[[Record], Record]:
             values = msgspec.structs.asdict(self)
             if any(values[name] for name in later):
                 return _made, (cls, values)
-            rebuild, _ = msgspec.Struct.__reduce__(self)  # type: ignore[misc]
+            rebuild = msgspec.Struct.__reduce__(self)[0]
             return rebuild, (cls, {name: value for name, value in values.items() if name not in later})
 
         def describe(self: Any) -> str:
