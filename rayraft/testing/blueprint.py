@@ -46,7 +46,7 @@ class Blueprint:
         self._plain_arguments = PlainArguments({}, [])
         with suppress(TypeError, ValueError):  # `build` reports arguments that do not fit
             self._plain_arguments = plain_arguments(cls, args, kwargs)
-        self._global_state = GlobalState(cls, None, empty=True)  # until the constructor has run
+        self.global_state = GlobalState(cls, None, empty=True)  # until the constructor has run
 
     @property
     def cls(self) -> type:
@@ -75,7 +75,7 @@ class Blueprint:
     def start_from(self, machine: ReplicatedMachine) -> None:
         """Build later replicas from the state and the class that ``machine`` has now."""
         self._current_class, self._initial_state = machine.machine.instance.loaded_class, snapshot_of(machine)
-        self._global_state = GlobalState(self.cls, None, empty=self.is_builtin)
+        self.global_state = GlobalState(self.cls, None, empty=self.is_builtin)
 
     def guard_against_ray_work(self) -> None:
         """Refuse Ray work in commands, as a node does. A test may import Ray at any time, so call this for each one."""
@@ -117,7 +117,7 @@ class Blueprint:
         if self.is_builtin:
             return machine
         self.start_from(machine)
-        self._global_state.check_iterators()
+        self.global_state.check_iterators()
         return self.build()  # a node, too, serves a copy that it has loaded
 
     def _new_machine(self, args: Sequence[Any], kwargs: Any, *, blank: bool = False) -> ObjectMachine:
@@ -143,10 +143,7 @@ class Blueprint:
         replicated.sessions.rules = LATEST_RULES
         return replicated
 
-    def with_first_globals(self) -> AbstractContextManager[None]:
-        return self._global_state.with_first_values()
-
-    def _replay(self, entries: list[Entry]) -> tuple[bytes, bytes]:
+    def replay(self, entries: list[Entry]) -> tuple[bytes, bytes]:
         """Return the digests of a second replica that has applied ``entries``."""
         second = self.build()
         second.skip_sleeps(lambda entry: True)
@@ -158,17 +155,17 @@ class Blueprint:
         self, entries: list[Entry], digests: tuple[bytes, bytes], context: Callable[[], AbstractContextManager[object]]
     ) -> bool:
         with context():
-            replayed = self._replay(entries)
+            replayed = self.replay(entries)
         if replayed == digests or replayed[1] != digests[1]:
             return replayed == digests
         # Only images differ. They may depend on when the object was loaded, which is the same in two replays.
         with context():
-            return self._replay(entries) == replayed
+            return self.replay(entries) == replayed
 
     def verify_replay(self, entries: list[Entry], digests: tuple[bytes, bytes]) -> None:
         """Raise StateDiverged unless replaying ``entries`` on a second replica produces these digests."""
-        has_changed_globals = bool(self._global_state.changed_values())
-        if self._is_reproduced(entries, digests, self.with_first_globals):
+        has_changed_globals = bool(self.global_state.changed_values())
+        if self._is_reproduced(entries, digests, self.global_state.with_first_values):
             return
         # The test may have patched them, instead of the commands.
         if has_changed_globals and self._is_reproduced(entries, digests, nullcontext):

@@ -6,6 +6,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
+from io import BytesIO
 from math import inf
 from queue import Empty, SimpleQueue
 from typing import Any, cast
@@ -14,6 +15,7 @@ from rayraft.client.endpoints import ReplyCallback
 from rayraft.client.requests.leader_discovery import View
 from rayraft.errors import BadConfiguration, RayraftError, StateDiverged
 from rayraft.machine.api.context import APPLY_CONTEXT, using_wall_clock
+from rayraft.machine.checks.determinism import snapshot_of
 from rayraft.machine.coordination.workflows import Workflows
 from rayraft.machine.object_thread import ObjectThread
 from rayraft.machine.objects import ObjectMachine
@@ -31,13 +33,13 @@ from rayraft.storage.memory import MemoryLogStore, MemorySnapshotStore
 from rayraft.testing.blueprint import Blueprint
 from rayraft.testing.clock import SandboxClock
 from rayraft.testing.own_classes import SandboxMachine
-from rayraft.testing.round_trips import Step, check_round_trips
+from rayraft.testing.round_trips import UNSAVED, Step, check_round_trips
 from rayraft.util.locks import new_rlock
 
 SANDBOX_NODE_ID = 1
 SESSION_LIFETIME_SECONDS = 9e8  # sandbox seconds (28 years) before a session expires or a process is declared dead
 _UNLIMITED = sys.maxsize
-# Only `LocalNode.restart` takes snapshots, so that it can save the entries they replace.
+# Only a restart or an upgrade takes a snapshot, so that `LocalNode` can save the entries they replace.
 _REPLICA_CONFIG = ReplicaConfig(
     RaftConfig(SANDBOX_NODE_ID, max_clock_drift=0.01),
     snapshot_entries=_UNLIMITED,
@@ -136,6 +138,8 @@ class LocalNode:
             clock=lambda: self._last_reading,  # a turn takes no time, so a frozen wall clock is logged as it is
             cluster_id=self._cluster_id,
         )
+        rebuilder = replica.snapshots.rebuilder
+        rebuilder.rebuild = partial(self._rebuild, rebuilder.rebuild)  # type: ignore[method-assign]
         replica.timing.log_time.start()
         digest = replica.machine.digests.for_this_process()[1] if replica.recorded_snapshot.index else b""
         self._run_loop_iteration()
@@ -145,6 +149,25 @@ class LocalNode:
         self._clock_offset_seconds += max(0.0, expected_log_time - self._log_time() / 1000)
         self._inbox.put(_noop)
         return digest
+
+    def _rebuild(self, rebuild: Callable[..., None], last_index: int, **options: bool) -> None:
+        """Undo a query's write. The globals are the test's and in no snapshot, so replay on copies of them."""
+        variables = self._blueprint.global_state
+        if not variables.changed_values():
+            return rebuild(last_index, **options)
+        entries = [step for step in self._history if isinstance(step, Entry)]
+        entries += self._log.entries(self._archived_index + 1, last_index + 1, _UNLIMITED)
+        with variables.with_first_values():
+            self._blueprint.replay(entries)
+            written = variables.changed_values()  # what only the test has changed must keep its value
+        with variables.with_first_values(written):
+            self._blueprint.replay([entry for entry in entries if entry.index <= self._log.snapshot().index])
+            rebuild(last_index, **options)
+            try:
+                state = BytesIO(snapshot_of(self._machine))
+            except UNSAVED:
+                return None
+        self._machine.reload_object(state)  # to share the test's containers again, instead of their copies
 
     def _run_event_loop(self) -> None:
         timeout = 0.0
@@ -229,6 +252,13 @@ class LocalNode:
         self._history += self._log.entries(self._archived_index + 1, applied + 1, _UNLIMITED)
         self._archived_index = applied
 
+    def _take_snapshot(self) -> None:
+        self._archive_entries()
+        compaction = self._replica.snapshots.compaction
+        compaction.request_snapshot()
+        while compaction.is_saving_snapshot:  # skip the event loop, where a timer could change the state
+            compaction.compact_if_due()
+
     def restart(self, *, verify: bool) -> None:
         """Replace the replica with one restored from a snapshot. Clients retry the requests in flight."""
         self._on_object_thread(partial(self._restart, verify=verify))
@@ -237,10 +267,7 @@ class LocalNode:
         old = self._replica
         self._has_restarted = True
         self.advance_log_time()
-        self._archive_entries()
-        old.snapshots.compaction.request_snapshot()
-        while old.snapshots.compaction.is_saving_snapshot:  # skip the event loop, where a timer could change the state
-            old.snapshots.compaction.compact_if_due()
+        self._take_snapshot()
         if old.snapshots.compaction.last_snapshot_error:
             raise BadConfiguration(old.snapshots.compaction.last_snapshot_error)
         if verify:
@@ -276,6 +303,7 @@ class LocalNode:
     def start_replay_here(self) -> None:
         """Leave the log so far out of later replays, because the test may have reloaded the code that applied it."""
         with replica_execution_context():
+            self._on_object_thread(self._take_snapshot)
             self._on_object_thread(partial(self._blueprint.start_from, self._machine))
             self._history, self._archived_index = [], self._replica.raft.log.applied
 

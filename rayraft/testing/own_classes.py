@@ -10,6 +10,7 @@ from typing import Any, BinaryIO
 from rayraft.machine.code.classes import LoadedClass, local_classes, sources_to_store
 from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.code.modules import Overlay, Sources, is_trusted
+from rayraft.machine.code.variables import variables_of
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.pickling.bytecode import stored_programs
 from rayraft.machine.pickling.unpickling import ShippedClasses
@@ -55,6 +56,8 @@ class SandboxMachine(ObjectMachine):
         super()._bind_class()
         if not self.instance.is_built_in:
             self.instance.global_state = Links(self.instance)
+            variables = [*self.instance.class_state.variables(), *variables_of(self.cls, None).values()]
+            self.instance.unsaved_items.watch_databases(self.cls, None, variables)
         overlay = self.instance.loaded_class.names.overlay
         if overlay is not None and isinstance(Overlay.current, OwnModules):
             overlay.install()

@@ -24,7 +24,7 @@ from rayraft.testing.blueprint import Blueprint
 type Step = Entry | bytes  # a log entry, or a packet of queries
 
 OUTER_STEPS = 50  # at each end of a history; a snapshot before every step would take quadratic time
-_UNSAVED = StateNotPreserved, TypeError, pickle.PicklingError  # a node would try again after a later command
+UNSAVED = StateNotPreserved, TypeError, pickle.PicklingError  # a node would try again after a later command
 
 
 def check_round_trips(blueprint: Blueprint, history: list[Step]) -> None:
@@ -35,7 +35,7 @@ def check_round_trips(blueprint: Blueprint, history: list[Step]) -> None:
     def find_loss(repeats: int) -> str | None:
         runs = []
         for round_trips in (False, True):
-            with blueprint.with_first_globals(), silenced():
+            with blueprint.global_state.with_first_values(), silenced():
                 second = blueprint.build()
                 second.machine.unstable_classes = unstable
                 runs.append([*_observe(second, history, repeats, round_trips=round_trips)])
@@ -59,7 +59,7 @@ def _observe(
         for number, step in enumerate(history):
             is_outer = not OUTER_STEPS <= number < len(history) - OUTER_STEPS
             if is_outer and round_trips:
-                with suppress(*_UNSAVED):
+                with suppress(*UNSAVED):
                     second.restore(io.BytesIO(snapshot_of(second)))
             if isinstance(step, Entry):
                 result = b"".join(results_digest([reply[1:]]) for _, reply in second.apply(step))  # without the status
@@ -71,7 +71,7 @@ def _observe(
                 continue
             observation = {"its result": result}
             if is_outer:
-                with suppress(*_UNSAVED):
+                with suppress(*UNSAVED):
                     machine.omit_unstable_classes()
                     observation |= machine.attribute_digests()
             yield " or ".join(methods), observation

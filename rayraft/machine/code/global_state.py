@@ -188,9 +188,10 @@ class GlobalState:
                 first.variable.write(copies.setdefault(id(first.value), copy.deepcopy(first.copy)))
 
     @contextmanager
-    def with_first_values(self) -> Iterator[None]:
-        """Let the block work on copies of the first values of the changed variables."""
-        current = {key: self._read(self.first_values[key].variable) for key in self.changed_values()}
+    def with_first_values(self, keys: Iterable[VariableKey] | None = None) -> Iterator[None]:
+        """Let the block work on copies of the first values of the given variables, or of all that have changed."""
+        keys = self.changed_values() if keys is None else keys
+        current = {key: self._read(self.first_values[key].variable) for key in keys}
         self._reset(current)
         try:
             yield

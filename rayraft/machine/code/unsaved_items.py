@@ -35,15 +35,18 @@ class UnsavedItems:
         self._database_holders: list[Variable] = []
         if overlay is None or not variables:
             return
-        rebuilt = self._rebuilt = names_used_by(cls, overlay, "__setstate__")
-        if any(map(_is_from_sqlite, (each.read() for each in one_per_attribute(variables)))):
-            self._database_holders = [*variables]
+        self.watch_databases(cls, overlay, variables)
         for variable in one_per_attribute(variables):
             identity = variable.identity
             if identity not in _first_digests_in_process:
                 _first_digests_in_process[identity] = variable, self._digest(variable.read())
-            if variable.name not in rebuilt and not variable.is_view:
+            if variable.name not in self._rebuilt and not variable.is_view:
                 self._first.append(_first_digests_in_process[identity])
+
+    def watch_databases(self, cls: type, overlay: Overlay | None, variables: Collection[Variable]) -> None:
+        self._rebuilt = names_used_by(cls, overlay, "__setstate__")
+        if any(map(_is_from_sqlite, (each.read() for each in one_per_attribute(variables)))):
+            self._database_holders = [*variables]
 
     def _digest(self, container: Any) -> bytes | None:
         """Hash the items that could be saved. Return None for anything but a container."""

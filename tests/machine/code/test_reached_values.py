@@ -272,7 +272,10 @@ def test_finalizer_that_loses_nothing_is_allowed(shop: Deployment, step: str) ->
     assert call(shop) == plain.step()
 
 
-CONNECT = "def connect():\n    db = sqlite3.connect(':memory:'); db.execute('create table t (x)'); return db\n"
+CONNECT = """
+def connect():
+    db = sqlite3.connect(':memory:', check_same_thread=False); db.execute('create table t (x)'); return db
+"""
 
 
 @pytest.mark.parametrize(
@@ -291,3 +294,10 @@ def test_write_to_a_global_database_is_refused(shop: Deployment, top: str) -> No
         with pytest.raises(BadCall, match=r"SQLite database in memory.*serialize"):
             call(shop)
         assert call(shop, "count") == 0
+    with Sandbox() as sandbox:
+        store = sandbox.start(shop.script["Store"])
+        for _ in range(2):
+            with pytest.raises(BadCall, match=r"SQLite database in memory.*serialize"):
+                store.step()
+            assert store.count() == 0
+            sandbox.restart()
