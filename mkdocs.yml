@@ -29,6 +29,7 @@ nav:
       - guides/shards.md
       - guides/large-state.md
       - guides/testing.md
+      - guides/maintenance.md
   - Operations:
       - operations/deploy.md
       - operations/platforms.md
