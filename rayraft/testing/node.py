@@ -154,7 +154,8 @@ class LocalNode:
         """Undo a query's write. The globals are the test's and in no snapshot, so replay on copies of them."""
         variables = self._blueprint.global_state
         if not variables.changed_values():
-            return rebuild(last_index, **options)
+            rebuild(last_index, **options)
+            return
         entries = [step for step in self._history if isinstance(step, Entry)]
         entries += self._log.entries(self._archived_index + 1, last_index + 1, _UNLIMITED)
         with variables.with_first_values():
@@ -166,7 +167,7 @@ class LocalNode:
             try:
                 state = BytesIO(snapshot_of(self._machine))
             except UNSAVED:
-                return None
+                return
         self._machine.reload_object(state)  # to share the test's containers again, instead of their copies
 
     def _run_event_loop(self) -> None:

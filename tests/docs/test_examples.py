@@ -94,8 +94,8 @@ def is_used(file: str, later: list[Block]) -> bool:
             return True
         if block.language == "console" and any(argument in command.text for command in commands(block)):
             return True
-        if block.language == "console" and any(f" {module}:" in command.text for command in commands(block)):
-            return True  # as in MODULE:CLASS
+        if block.language == "console" and re.search(rf"rayraft upgrade \S+ {module}:", block.text):
+            return True
     return False
 
 
