@@ -16,6 +16,7 @@ import pytest
 from rayraft.replica.memory import forked
 from rayraft.util import linux
 from tests.storage.support import join_threads
+from tests.support import until
 
 SECONDS = 30.0
 
@@ -158,7 +159,7 @@ def test_child_result_is_returned_when_sigchld_is_ignored() -> None:
     assert ends(copy.pid)
     assert copy.result() == b"done"
     copy.kill()
-    assert copy.has_ended()
+    until(copy.has_ended)  # the kernel lists it as a zombie just before it reaps it
 
 
 @pytest.mark.usefixtures("unreaped", "by_handle")
