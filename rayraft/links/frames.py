@@ -328,8 +328,11 @@ class FrameWriter:
             self.put(_PIECES_RECEIVED, self._reported_pieces, b"")
         if self.pieces.window.in_flight:
             self.pieces.on_received(reader.delivered_pieces)
-            self._max_whole_bytes = self.pieces.window.piece_bytes  # an acknowledgment may change the piece size
             self._send_pieces()
+            # An acknowledgment may change the piece size. A frame that is sent whole would overtake those in its lane.
+            piece_bytes = self.pieces.window.piece_bytes
+            if piece_bytes < self._max_whole_bytes or not self.pieces.lanes:
+                self._max_whole_bytes = piece_bytes
 
     def _send_pieces(self) -> None:
         """Send waiting pieces until the socket or the window is full."""

@@ -65,6 +65,21 @@ def test_smaller_frames_overtake_and_similar_ones_keep_their_order(ends: tuple[E
     assert near.frames == [(Kind.REPLY, 9, LARGE)]
 
 
+def test_frame_keeps_its_place_although_the_pieces_have_grown_beyond_it(ends: tuple[End, End]) -> None:
+    near, far = ends
+    frames = [Frame(Kind.SUBMIT, number, LARGE[: 3 << 20]) for number in range(8)]
+    for frame in frames[:-1]:
+        near.writer.put(*frame)
+    window = near.writer.pieces.window
+    window.min_bytes = window.piece_bytes = window.max_bytes
+    near.step()
+    near.writer.put(*frames[-1])
+    while len(far.frames) < len(frames):
+        near.step()
+        far.step()
+    assert [frame.number for frame in far.frames] == list(range(8))
+
+
 @pytest.mark.parametrize("sends_pieces", [False, True])
 def test_unjoined_body_arrives_joined(ends: tuple[End, End], sends_pieces: bool) -> None:
     near, far = ends
