@@ -60,7 +60,9 @@ def test_workers_compares_with_every_peer_and_with_state_on_disk(monkeypatch: py
     cluster = FakeCluster(monkeypatch)
     results = workers(Plan(seconds=6), quiet_stage())
     figures = "put.rate", "get.rate", "mixed.rate", "put_alone.p50", "get_alone.p50"
-    ratios = {f"of_{peer}.{figure}" for peer in ("etcd", "valkey", "actor", "own_class") for figure in figures}
+    ratios = {
+        f"of_{peer}.{figure}" for peer in ("etcd", "valkey", "actor", "own_class", "unmarked") for figure in figures
+    }
     assert ratios | {"disk.of_memory.put.rate"} <= named(results).keys()
     assert cluster.loads[-8:] == [("callers", 6, False)] * 8  # a warm-up and three long rounds for each class
     assert {load[1].as_workers for load in cluster.loads if load[0] == "etcd" and not load[1].fill} == {True}

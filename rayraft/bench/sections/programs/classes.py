@@ -28,6 +28,16 @@ class Dictionary:
         return {key: self.values.get(key) for key in keys}
 
 
+class UnmarkedDictionary(Dictionary):
+    """The same without decorators, so that its reads run as commands."""
+
+    def get(self, key: str) -> bytes | None:
+        return self.values.get(key)
+
+    def get_many(self, keys: list[str]) -> dict[str, bytes | None]:
+        return {key: self.values.get(key) for key in keys}
+
+
 class ParameterServer:
     """The sum of the arrays pushed to it."""
 

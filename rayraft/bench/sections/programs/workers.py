@@ -20,15 +20,16 @@ from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.report.metrics import count_metric, duration_metric, median_ratio, rate_metric, throughput_ratio
 from rayraft.bench.report.results import Results, Row
 from rayraft.bench.sections.latency import CLOCK_DRIFT
-from rayraft.bench.sections.programs.classes import Dictionary
+from rayraft.bench.sections.programs.classes import Dictionary, UnmarkedDictionary
 from rayraft.bench.session import call_on_node_host
 from rayraft.client.handle import Handle
 from rayraft.lab.cpu import process_cpu_seconds
 from rayraft.machine.keyvalue_disk import DiskKeyValue
 
 MEMORY, DISK = "KeyValue", "DiskKeyValue"
-OWN_CLASS = "own class"
+OWN_CLASS, UNMARKED = "own class", "unmarked"
 OWN_CLASS_NOTE = f"rayraft: a KeyValue. {OWN_CLASS}: the actor's class, replicated, with its get marked as a query"
+UNMARKED_NOTE = f"{UNMARKED}: the same class without decorators, so that its get runs as a command"
 FOOTNOTES: Final = (
     "callers: the same Python processes for every system but etcd, which has a goroutine and a connection per caller",
     "mixed calls: each is a get or a put, with equal probability",
@@ -58,8 +59,10 @@ def _compare_with_peers(
         start_peers(handle, plan, stage, ETCD, size=plan.nodes) as peers,
         start_stores(handle, plan, stage) as (stores, left_out),
         plan.start_group(stage, Dictionary) as own,
+        plan.start_group(stage, UnmarkedDictionary) as unmarked,
     ):
         stores[OWN_CLASS] = PeerStore(own, OWN_CLASS_NOTE, partial(_leader_cpu_seconds, own))
+        stores[UNMARKED] = PeerStore(unmarked, UNMARKED_NOTE, partial(_leader_cpu_seconds, unmarked))
         with stage.phase(f"Loading {plan.record_count:,} records into {' and '.join(stores)}"):
             others = {name: callers.for_store(name, store.client) for name, store in stores.items()}
         systems = {RAYRAFT: partial(_rayraft_round, handle, callers)}
