@@ -30,6 +30,7 @@ ON_RAY = {
     "1.3.0": "4e3924d/desk",
     "2.0.0": "4370ee6/desk",
     "3.0.0": "bd8431b/desk",
+    "4.0.0": "682c427/desk",
 }
 BY_ID = {each.id: each for each in samples()}
 
