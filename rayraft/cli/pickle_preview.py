@@ -243,6 +243,9 @@ def _render_call(call: Outline, depth: int) -> Iterator[str]:
     elif name in ("_frombuffer", "_reconstruct"):  # NumPy
         yield "ndarray" + (f"(shape={preview(arguments[2], 40)})" if len(arguments) == 4 else f"({ELLIPSIS})")
         return
+    elif name.startswith("_rebuild_tensor"):  # PyTorch
+        yield "Tensor" + (f"(shape={preview(arguments[2], 40)})" if len(arguments) > 3 else f"({ELLIPSIS})")
+        return
     elif name in ("_class_setstate", "_function_setstate"):  # the data ends in the definition of a class or function
         raise EOFError
     yield f"{name}("

@@ -14,6 +14,7 @@ import numpy
 import pytest
 
 from rayraft.cli.pickle_preview import outline, preview
+from rayraft.machine.calls import encode_call
 from rayraft.machine.pickling.arguments import pickle_value
 from rayraft.workflows.outcomes import pack_error, pack_step_error
 
@@ -102,3 +103,11 @@ def test_preview_of_a_corrupt_pickle_never_raises() -> None:
         damaged = bytearray(data[rng.choice([0, data.rindex(b"\x80\x05")]) : rng.randrange(1, len(data))] or b"?")
         damaged[rng.randrange(len(damaged))] = rng.randrange(256)
         assert 0 < len(shown(bytes(damaged), 50)) <= 50
+
+
+@pytest.mark.long
+def test_tensor_is_shown_by_its_shape() -> None:
+    torch = pytest.importorskip("torch")
+    for tensor in torch.zeros(2, 3), torch.zeros(3, 2).T:
+        _, _, call = encode_call("push", (tensor, "rest"), {}).partition(b"\x80\x05")
+        assert preview(outline(b"\x80\x05" + call), 200) == "('push', (Tensor(shape=(2, 3)), 'rest'), {})"
