@@ -29,6 +29,7 @@ PRIVATE_DIRECTORY_MODE = 0o700
 PRIVATE_FILE_MODE = 0o600
 _TRUNCATE_CHUNK_BYTES = 2 << 20  # bytes; delays a log sync by 8 ms (20 ms for 8 MiB, 60 to 140 ms for a whole file)
 _TRUNCATE_DELAY_SECONDS = 0.02
+_REMOVING_THREAD = "rayraft-discard"
 # How a file system without a drive of its own, such as SMB, rejects F_FULLFSYNC.
 _FLUSH_UNSUPPORTED_ERRNOS = {errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY}
 
@@ -125,7 +126,13 @@ def discard_in_background(paths: Iterable[Path]) -> None:
 def remove_in_background(paths: Sequence[Path]) -> None:
     """Remove files and directories that nothing uses any more. The next process removes what is left over."""
     if paths:
-        threading.Thread(target=_remove, args=(paths,), name="rayraft-discard", daemon=True).start()
+        threading.Thread(target=_remove, args=(paths,), name=_REMOVING_THREAD, daemon=True).start()
+
+
+def _pause_between_removals() -> None:
+    """Let the log sync, unless removals overlap: files are then discarded faster than a pause would allow."""
+    if sum(thread.name == _REMOVING_THREAD for thread in threading.enumerate()) <= 1:
+        time.sleep(_TRUNCATE_DELAY_SECONDS)
 
 
 def _remove(paths: Iterable[Path]) -> None:
@@ -137,7 +144,7 @@ def _remove(paths: Iterable[Path]) -> None:
                 continue
             for size in range(path.stat().st_size - _TRUNCATE_CHUNK_BYTES, 0, -_TRUNCATE_CHUNK_BYTES):
                 os.truncate(path, size)
-                time.sleep(_TRUNCATE_DELAY_SECONDS)
+                _pause_between_removals()
             path.unlink(missing_ok=True)
 
 
@@ -150,5 +157,5 @@ def _remove_directory(directory: Path) -> None:
         info = path.stat()
         path.unlink()
         if info.st_nlink == 1 and info.st_size > _TRUNCATE_CHUNK_BYTES:
-            time.sleep(_TRUNCATE_DELAY_SECONDS)
+            _pause_between_removals()
     directory.rmdir()

@@ -3,7 +3,9 @@
 import errno
 import os
 import stat
+import threading
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -13,6 +15,8 @@ from rayraft.storage.backup import BackupHeader, BackupWriter
 from rayraft.storage.files import remove_temporary_files, write_file
 from rayraft.storage.guards.identity import create_identity
 from rayraft.storage.snapshot.file_store import FileSnapshotStore
+from tests.storage.support import join_threads
+from tests.support import until
 
 
 def test_concurrent_writes_to_one_file_use_separate_temp_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -75,3 +79,20 @@ def test_node_files_and_directories_have_owner_only_permissions(tmp_path: Path) 
     modes = {path.relative_to(tmp_path): stat.S_IMODE(path.stat().st_mode) for path in tmp_path.rglob("*")}
     assert len(modes) == 7
     assert modes == {path: 0o700 if (tmp_path / path).is_dir() else 0o600 for path in modes}
+
+
+@pytest.mark.parametrize("has_backlog", [False, True])
+def test_removal_pauses_only_without_a_backlog(
+    has_backlog: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    join_threads("rayraft-discard")
+    pauses: list[float] = []
+    monkeypatch.setattr(files, "time", SimpleNamespace(sleep=pauses.append))
+    is_done = threading.Event()
+    if has_backlog:
+        threading.Thread(target=is_done.wait, name="rayraft-discard").start()
+    (path := tmp_path / "large").write_bytes(bytes(5 << 20))
+    files.remove_in_background([path])
+    until(lambda: not path.exists())
+    is_done.set()
+    assert len(pauses) == (0 if has_backlog else 2)
