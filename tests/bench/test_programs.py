@@ -18,9 +18,11 @@ from rayraft.bench.peers import stores
 from rayraft.bench.peers.stores import ValkeyClient, start_valkey
 from rayraft.bench.plan import Plan
 from rayraft.bench.report.metrics import count_metric, rate_metric
+from rayraft.bench.sections.programs.classes import Dictionary, UnmarkedDictionary
 from rayraft.bench.sections.programs.workers import workers
 from rayraft.bench.selection import check_plan
 from rayraft.errors import BadConfiguration
+from rayraft.machine.objects import ObjectMachine
 from tests.bench.fake_cluster import FakeCluster
 from tests.bench.support import Store, named, quiet_stage
 
@@ -130,3 +132,9 @@ def test_only_syncs_are_delayed_and_the_helper_exits() -> None:
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         process.wait()
         assert process.communicate(timeout=60) == ("False\nTrue\nTrue\n", "")  # the helper holds stderr open
+
+
+@pytest.mark.parametrize(("cls", "is_command"), [(UnmarkedDictionary, True), (Dictionary, False)])
+def test_only_the_unmarked_class_reads_through_the_log(cls: type, is_command: bool) -> None:
+    methods = ObjectMachine(cls).methods
+    assert (methods["put"], methods["get"]) == (True, is_command)

@@ -7,8 +7,8 @@ from typing import Any
 from rayraft.machine.api.decorators import command, query
 
 
-class Dictionary:
-    """What a user would write in place of `KeyValue`."""
+class UnmarkedDictionary:
+    """What a user would write in place of `KeyValue`. Without decorators, its reads run as commands."""
 
     def __init__(self) -> None:
         self.values: dict[str, bytes] = {}
@@ -19,21 +19,21 @@ class Dictionary:
     def put_many(self, items: dict[str, bytes]) -> None:
         self.values.update(items)
 
-    @query
     def get(self, key: str) -> bytes | None:
         return self.values.get(key)
 
-    @query
     def get_many(self, keys: list[str]) -> dict[str, bytes | None]:
         return {key: self.values.get(key) for key in keys}
 
 
-class UnmarkedDictionary(Dictionary):
-    """The same without decorators, so that its reads run as commands."""
+class Dictionary(UnmarkedDictionary):
+    """The same, with its reads marked as queries."""
 
+    @query
     def get(self, key: str) -> bytes | None:
         return self.values.get(key)
 
+    @query
     def get_many(self, keys: list[str]) -> dict[str, bytes | None]:
         return {key: self.values.get(key) for key in keys}
 
