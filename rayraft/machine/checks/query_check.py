@@ -23,7 +23,7 @@ from rayraft.machine.pickling.state import added_attributes, object_state, saved
 RECORD_WRITERS = "__rayraft_writers__"  # the command that adds to `Services.writers`
 FIRST_CALLS = 3  # of each query on each node
 SAMPLE_TIME_SHARE = 0.02
-MAX_SAMPLE_SECONDS = 0.2  # of CPU time for a digest, and also how far samples may run ahead of their share
+MAX_SAMPLE_SECONDS = 0.2  # of CPU time for a digest; samples may run ahead of their share by half of that
 FREE_SAMPLE_SECONDS = 0.0005  # so quick a digest does not count toward the share
 MAX_DISK_VALUES = 16  # that are compared in one check
 _NO_METHOD = ""  # stands for guards
@@ -71,7 +71,7 @@ class QueryCheck:
         self.is_reading_state = False  # for a digest, or for the copy that a peek gets
         self.is_disposable = False  # whether this is a forked child that exits after one call
         self.seconds_spent = 0.0  # on all comparisons of digests
-        self._paid_until = 0.0  # when the time spent on samples is within their share again
+        self._paid_until = 0.0  # when the time spent on checks is within their share again
         self._fingerprint: Fingerprint | None = None  # of the present state
 
         # The current span.
@@ -154,7 +154,7 @@ class QueryCheck:
         self._shallow = None if type(self._fingerprint) is bytes else take_shallow_snapshot(self._attributes)
 
     def _is_sample_due(self) -> bool:
-        return self._is_cheap or (self._paid_until - time.monotonic()) * SAMPLE_TIME_SHARE <= MAX_SAMPLE_SECONDS
+        return self._is_cheap or (self._paid_until - time.monotonic()) * SAMPLE_TIME_SHARE <= MAX_SAMPLE_SECONDS / 2
 
     def _end_span(self) -> None:
         names, self._span = self._span, set()
@@ -255,7 +255,7 @@ class QueryCheck:
             self.is_reading_state = False
             seconds = time.monotonic() - began
             self.seconds_spent += seconds
-            if not (self._is_cheap or self._is_first_call):
+            if not self._is_cheap:
                 self._paid_until = max(self._paid_until, began) + seconds / SAMPLE_TIME_SHARE
 
     def _state_digest(self, deadline: float = math.inf) -> bytes | None:
