@@ -6,11 +6,13 @@ from rayraft.machine.calls import encode_call, encode_keyed
 from rayraft.machine.wire.requests import Status
 from tests.replica.faults.test_replayed_digests import restart_and_await_refusal
 from tests.replica.support import compare, result_of, status_of
-from tests.replica.test_agreement import OUTSIDE, Agreeing
+from tests.replica.test_agreement import OUTSIDE, Agreeing, Desk
 
 
 @pytest.fixture
 def group(monkeypatch: pytest.MonkeyPatch) -> Agreeing:
+    # A test that has upgraded a group in this process has left `Desk` with a copy of its globals.
+    monkeypatch.setitem(Desk.letters.__globals__, "OUTSIDE", OUTSIDE)
     monkeypatch.setitem(OUTSIDE, "value", "first")
     group = Agreeing(voters=(1,))
     group.call("add")
