@@ -54,6 +54,7 @@ from rayraft.ray.admin.leader_requests import send_admin_request
 from rayraft.ray.admin.locations import record_members
 from rayraft.ray.admin.scale_and_restart import Progress, ignore_progress
 from rayraft.ray.admin.shutdown_metric import export_shutdown
+from rayraft.ray.admin.stalled_workers import restart_stalled_workers
 from rayraft.ray.admin.stop_snapshots import StopSnapshots
 from rayraft.ray.client import values
 from rayraft.ray.client.passed import CLUSTER_ID_KEY, Passed
@@ -483,6 +484,7 @@ class Cluster(GroupActors):
         environment = None if runtime_env is None else NewEnvironment(runtime_env)
         scale_and_restart.restart_nodes(self, allow_downtime, on_progress, set(), environment)
         self._restart_supervisor(environment)
+        restart_stalled_workers(self.name)
         upgrades.upgrade_built_in_class([self], lambda cls: self.upgrade(cls, timeout=seconds_left()))
 
     def _restart_supervisor(self, environment: NewEnvironment | None) -> None:

@@ -200,7 +200,7 @@ def resume():
     """Let a worker of this version finish the run that a worker of the release has suspended."""
     from rayraft.workflows.on_ray.actors import live_workers
 
-    # The dispatcher of the release stays while a run is suspended, and creates the next workers.
+    # The dispatcher stays while a run is suspended, and creates the next workers.
     until(lambda: not live_workers(WorkflowLoad.name), "the exit of the idle workers")
     orders = rayraft.connect(StoreLoad.name).get("orders")
     run = rayraft.Flow(rayraft.connect(WorkflowLoad.name), "suspended")
@@ -212,21 +212,26 @@ def in_this_version(function, *arguments):
     subprocess.run([sys.executable, __file__, function.__name__, *arguments], stdout=sys.stderr, check=True)
 
 
-def has_imported_core(_actor):
-    from rayraft.util import lazy
+def start_late_worker(installed, newer):
+    """Add a worker of the release that needs further modules only once this version is installed."""
+    from rayraft.workflows.on_ray.actors import create_actors, pool_actors
+    from rayraft.workflows.on_ray.workers import PoolWorker
 
-    return "core" in lazy._loaded
+    class LateWorker(PoolWorker):
+        def _main(self):
+            until(lambda: installed.readlink() == newer, "the installation")
+            super()._main()
+
+    names = pool_actors(WorkflowLoad.name, "late", 1)
+    create_actors(LateWorker, WorkflowLoad.name, names[:1], ("late", 1))
 
 
-def wait_for_imports():
-    """An actor that is still importing rayraft when the link changes would get modules of both versions."""
+def wait_for_actors():
+    """An actor whose constructor is still importing rayraft when the link changes would die."""
     for actor in ray.util.list_named_actors(all_namespaces=True):
         with suppress(ValueError, ray.exceptions.RayActorError):  # an idle worker may exit meanwhile
             handle = ray.get_actor(**actor)
             ray.get(handle.__ray_ready__.remote(), timeout=TIMEOUT)
-            if ":worker-" in actor["name"]:  # it goes on importing in a thread
-                ask = handle.__ray_call__.remote
-                until(lambda ask=ask: ray.get(ask(has_imported_core), timeout=TIMEOUT), "the imports of a worker")
 
 
 def restart_under(load):
@@ -262,7 +267,9 @@ def upgrade(installed, newer, data, *, links):
         loads += [store, WorkflowLoad(data, store.handle)]
     for load in loads:
         load.settle()
-    wait_for_imports()
+    if links:
+        start_late_worker(installed, newer)
+    wait_for_actors()
     installed.unlink()
     installed.symlink_to(newer)
     for load in loads:
