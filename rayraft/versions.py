@@ -6,7 +6,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-__version__ = "3.0.0"
+__version__ = "4.0.0"
 Record = TypeVar("Record", bound=type)
 
 
