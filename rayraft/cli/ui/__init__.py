@@ -25,14 +25,14 @@ def ui(
         int, typer.Option(metavar="PORT", min=0, max=65535, help="Port to listen on; 0 picks a free one.")
     ] = 7800,
     no_browser: Annotated[bool, flag("--no-browser", help="Print the URL without opening a browser.")] = False,
-    read_only: Annotated[bool, flag("--read-only", help="Disable the retry and drop buttons.")] = False,
+    read_only: Annotated[bool, flag("--read-only", help="Disable the buttons that change jobs and runs.")] = False,
     address: RayAddressOption = None,
 ) -> None:
     """Serve a live web UI for all groups until Ctrl-C.
 
     Shows nodes, throughput, latency, events, durable actors, locks, queues and workflow runs, and lets you retry or
-    drop failed jobs. The server listens on the loopback address, and every request needs the key in the printed URL.
-    From another machine, forward the port: ssh -L 7800:localhost:7800 HOST
+    drop failed jobs, and retry or cancel runs. The server listens on the loopback address, and every request needs the
+    key in the printed URL. From another machine, forward the port: ssh -L 7800:localhost:7800 HOST
     """
     with ray_session(address, local=False):
         groups = ClusterPoller()
