@@ -204,7 +204,8 @@ def test_a_special_method_a_compiled_graph_and_an_interrupted_stream(create):
         graph = successor.__iadd__.bind(amount).experimental_compile()
     try:
         for _ in range(2):
-            ray.get(graph.execute(1))
+            # The actor imports PyTorch before its first read, which can outlast the default limit of ten seconds.
+            graph.execute(1).get(timeout=-1)
         assert ray.get(create(make_tally("tally")).add.remote()) == 16
     finally:
         graph.teardown()
