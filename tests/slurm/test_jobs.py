@@ -21,6 +21,8 @@ with open("acknowledged", "w", buffering=1) as acknowledged:
         {handle}.put(f"key/{{number}}", number)
         print(number, file=acknowledged)
 """
+# A job that writes at full speed would leave another one on the same cores almost no CPU.
+WRITE_SLOWLY = "import time\n" + WRITE + "        time.sleep(0.05)\n"
 READ = """
 with open("acknowledged") as acknowledged:
     numbers = [int(line) for line in acknowledged]
@@ -100,7 +102,7 @@ def test_job_on_local_disks_is_restored_from_its_archive_after_the_time_limit(sl
 @pytest.mark.release
 def test_benchmark_leaves_its_report_and_spares_another_job_on_its_hosts(slurm: Slurm) -> None:
     """Ray is unmodified here, so both jobs open all of its ports."""
-    (slurm.home / "main.py").write_text(FILES["main.py"] + WRITE.format(handle="kv"))
+    (slurm.home / "main.py").write_text(FILES["main.py"] + WRITE_SLOWLY.format(handle="kv"))
     neighbor = slurm.submit(RECIPE, HOSTS)
     wait_for_more_writes(neighbor)
 
