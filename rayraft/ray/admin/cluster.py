@@ -484,7 +484,8 @@ class Cluster(GroupActors):
         environment = None if runtime_env is None else NewEnvironment(runtime_env)
         scale_and_restart.restart_nodes(self, allow_downtime, on_progress, set(), environment)
         self._restart_supervisor(environment)
-        restart_stalled_workers(self.name)
+        workers = find_helpers(self.name, with_supervisor=False)
+        restart_stalled_workers(list(workers.values()))
         upgrades.upgrade_built_in_class([self], lambda cls: self.upgrade(cls, timeout=seconds_left()))
 
     def _restart_supervisor(self, environment: NewEnvironment | None) -> None:
